@@ -51,7 +51,7 @@ impl Wait {
 }
 
 /// Parses the value of the `wait` query parameter. The result is zero if it is absent.
-pub fn parse_wait(text: Option<&str>) -> Result<Duration, ValidationError> {
+fn parse_wait(text: Option<&str>) -> Result<Duration, ValidationError> {
     let Some(text) = text else {
         return Ok(Duration::ZERO);
     };

@@ -68,7 +68,7 @@ def test_default_guard_decides_each_call_once(agent: Agent, commands: str, user:
     expected = [*["ALLOW"] * 2, *["DENY"] * 4, "HITL"]
     if agent.name == "copilot":
         # Copilot CLI is told to ask in its own prompt, but has no terminal.
-        conversation.call(discard)
+        assert "haltgate setup copilot --approvals haltgate" in conversation.call(discard)
         assert work.read_text() == "unsaved\n"
     else:
         command = [str(user.binary), "approvals", "watch"]
@@ -126,30 +126,6 @@ def test_mcp_proxy_decides_each_call_once(agent: Agent, commands: str, user: Use
     # The other agents do not tell an MCP server their session ID.
     if commands == "run" or agent.name in ("claude-code", "copilot"):
         assert len(user.json("--context=local", "session", "list")) == 1
-
-
-def test_unattended_agent_shows_how_to_answer(
-    agent: Agent, user: User, capfd: pytest.CaptureFixture[str]
-) -> None:
-    conversation = user.start(agent, "setup", [])
-    call = agent.shell("touch ran && chmod 777 ran")
-    # OpenCode has no safe prompt, so its hook waits.
-    waits = agent.name == "opencode"
-    conversation.send(call)
-    shown = [] if waits else [conversation.result()]
-    approval = user.wait_for_approval_request()
-
-    def has_instructions() -> bool:
-        shown.extend(capfd.readouterr())
-        return f"approvals approve {approval}" in "".join(shown)
-
-    until(has_instructions, 60, description="the command that approves the request")
-    assert not (user.project / "ran").exists()
-    user.haltgate("--context=local", "approvals", "approve", approval)
-    if not waits:
-        conversation.send(call)
-    conversation.result()
-    assert (user.project / "ran").exists()
 
 
 def test_reason_is_shown_before_the_hook_waits(

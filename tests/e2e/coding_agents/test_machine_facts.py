@@ -171,12 +171,15 @@ def test_download_asks_if_it_replaces_an_unsaved_file(project: Project) -> None:
     project.expect(ALLOWED, *commands, f"curl -o new.py {url}", f"curl -o /dev/null {url}")
     project.create("backend/a.py")
     project.expect(UNSAVED, *commands, f"curl -O --output-dir backend '{url}?a=b/c'")
+    project.expect(UNSAVED, f"wget -N -P backend {url}")
 
 
 def test_move_protects_a_file_only_if_it_has_succeeded(project: Project) -> None:
     project.create("a", "b")
     project.expect(UNSAVED, *(f"mv a x/y {then} cp b a" for then in (";", "||", "|| true &&")))
-    project.expect(UNCHECKED, "mv a c && mv b c", "mv a c && mv c a && cp b a")
+    project.expect(UNCHECKED, "mv a c && mv b c", "mv a c && (mv c a) && cp b a")
+    project.expect(UNCHECKED, "mv a docs/ && tar xf /tmp/a.tar -C docs")
+    project.expect(UNSAVED, f"cd docs; mv a c && cp b {project.root}/a")
     project.expect(ALLOWED, "mv a c && cp b a", "mv a c; make; mv c a", "mv docs c && mv a c")
     project.expect(ALLOWED, "mv a docs && mv b docs", "mkdir -p c/d && mv a c && mv b c")
 
@@ -198,7 +201,8 @@ def test_unknown_target_asks_if_it_can_be_an_unsaved_file(project: Project) -> N
     unsafe = ['"$TARGET"', '"backend/$NAME"', '"$DIR/a.py"', '"$NAME.py"']
     for target in *unsafe, '"src/$NAME"', '"$DIR/"', '"$NAME.md"', '"$NAME.bak"', '"/tmp/$NAME"':
         event = project.event("Bash", {"command": f"cp docs/d.md {target}"})
-        reason = project.chat.send(event).reason
+        reply = project.chat.send(event)
+        reason = "" if reply.decision == "pass" else reply.reason
         assert ('"backend/a.py"' in reason) == (target in unsafe), target
 
 

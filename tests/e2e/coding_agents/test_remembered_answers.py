@@ -42,6 +42,7 @@ OFFERS = {
     "tracker push prod-db:backups": ["tracker at prod-db"],
     "tracker prod.fly.sh": ["tracker at prod.fly.sh"],
     "tracker add app.test.ts a.tar.gz v1.2.10": ["tracker"],
+    "tracker push --to=prod_db:backups": ["tracker at prod_db"],
     "kill 48213": ["kill"],
     "redis-cli get cart": ["redis-cli get"],
     "redis-cli -h db1 get cart": ["redis-cli get at db1"],

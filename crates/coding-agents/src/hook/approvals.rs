@@ -28,6 +28,7 @@ use super::open_prompts::OpenPrompt;
 use super::replies::Reply;
 use super::running_calls::{self, RunningCall};
 use super::{HookCall, Options};
+use crate::agent::SafePrompt;
 
 /// The longest wait between two requests. Each request resumes the session, which would otherwise
 /// become stale after 90 seconds.
@@ -204,19 +205,19 @@ impl HookCall<'_> {
             RunningCall::take(&self.input.event);
             return None;
         }
-        // `copilot -p` denies the call without showing the question, and its events look interactive.
-        let agent = self.options.agent.0;
-        if agent.profile().shows_progress
-            && let Some(notice) = self.approval_notice(decision)
-        {
-            agent.show_progress(&format!(
-                "{notice} If no prompt appears, approve the request and resume this session."
-            ));
-        }
+        // The events of `copilot -p` look interactive, but it only prints the question and denies the call.
+        let profile = self.options.agent.0.profile();
+        let fallback = match profile.safe_prompt {
+            SafePrompt::Always => format!(
+                " To answer in runs without a prompt, first run `haltgate setup {} --approvals haltgate`.",
+                profile.name
+            ),
+            SafePrompt::InModes(_) | SafePrompt::Never => String::new(),
+        };
         let reason = explain(&decision.message, &decision.reason);
         let hint = self.remember_hint();
         Some(Reply::Ask(format!(
-            "Haltgate asks for your approval: {reason}{hint}"
+            "Haltgate asks for your approval: {reason}{hint}{fallback}"
         )))
     }
 

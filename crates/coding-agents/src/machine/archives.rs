@@ -21,7 +21,7 @@ pub fn replaced_files(archive: &str, directory: &Path, deadline: Instant) -> Opt
     let mut command = new_command(Path::new(program), Path::new("/"));
     // The user's search path can include directories of the project.
     command.env("PATH", "/usr/bin:/bin").arg(option).arg(&archive);
-    // If the archive is too large, the other half of the time is for checking the whole directory.
+    // Keep half of the time for checking the whole directory if the listing fails.
     let now = Instant::now();
     let [names] = run([command], 0, now + deadline.saturating_duration_since(now) / 2)?;
     let mut files = Vec::new();

@@ -159,7 +159,7 @@ impl Repository {
     }
 
     /// Lists the untracked files at and below `target` that `git clean -X` is certain to keep.
-    pub fn kept_files(&self, target: &Path) -> Option<BTreeSet<PathBuf>> {
+    pub fn files_kept_by_clean(&self, target: &Path) -> Option<BTreeSet<PathBuf>> {
         // The repository's configuration, which is not loaded, can name further patterns.
         let config = paths::read_text(&self.objects.with_file_name("config"))?.to_lowercase();
         if ["excludesfile", "[include", "worktreeconfig"]
@@ -168,7 +168,7 @@ impl Repository {
         {
             return Some(BTreeSet::new());
         }
-        let untracked = self.untracked_files(target, config.contains("ignorecase = true"))?;
+        let untracked = self.untracked_files(target, true)?;
         Some(BTreeSet::from_iter(self.not_ignored(untracked)?))
     }
 

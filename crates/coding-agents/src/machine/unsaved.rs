@@ -239,7 +239,7 @@ impl<'a> WorkingTree<'a> {
                 let entry = (target.to_owned(), target.symlink_metadata().ok()?.is_dir());
                 let is_clean = matches!(action, FileAction::CleanIgnored | FileAction::CleanOnlyIgnored);
                 let mut kept = match action {
-                    FileAction::CleanOnlyIgnored => self.repository.kept_files(target)?,
+                    FileAction::CleanOnlyIgnored => self.repository.files_kept_by_clean(target)?,
                     _ => BTreeSet::new(),
                 };
                 if is_clean || matches!(action, FileAction::Merge | FileAction::Extract) {

@@ -96,7 +96,7 @@ impl Analyzer<'_> {
             failed = self.state.clone();
             failed.has_exited |= always_succeeds(pipeline);
             merge_directories(&mut failed.directories, &before.directories);
-            failed.merge_vacated(&before);
+            failed.merge_moved_away(&before);
             self.fuel
                 .take(self.state.merge_cost(&before) + output.text.len() / 4096)?;
             if pipeline

@@ -28,7 +28,7 @@ pub(super) struct State {
     /// Whether the shell has exited. Later commands are still checked, but affect no other branch.
     pub has_exited: bool,
     /// The paths whose files are certain to have been moved elsewhere.
-    pub vacated: Rc<BTreeSet<String>>,
+    pub moved_away: Rc<BTreeSet<String>>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl State {
             variables: Rc::default(),
             is_volatile: false,
             has_exited: false,
-            vacated: Rc::default(),
+            moved_away: Rc::default(),
         }
     }
 
@@ -74,22 +74,22 @@ impl State {
         }
         merge_directories(&mut self.directories, &other.directories);
         self.is_volatile |= other.is_volatile;
-        self.merge_vacated(other);
+        self.merge_moved_away(other);
         for name in self.differences(other) {
             self.variable_mut(&name).merge(&other.variable(&name));
         }
     }
 
-    /// Keeps only the vacated paths that `other` also has.
-    pub fn merge_vacated(&mut self, other: &Self) {
-        if !Rc::ptr_eq(&self.vacated, &other.vacated) {
-            self.vacated = Rc::new(self.vacated.intersection(&other.vacated).cloned().collect());
+    /// Keeps only the moved paths that `other` also has.
+    pub fn merge_moved_away(&mut self, other: &Self) {
+        if !Rc::ptr_eq(&self.moved_away, &other.moved_away) {
+            self.moved_away = Rc::new(self.moved_away.intersection(&other.moved_away).cloned().collect());
         }
     }
 
     /// Adds an unknown value to everything that differs from `other`.
     pub fn widen(&mut self, other: &Self) {
-        self.merge_vacated(other);
+        self.merge_moved_away(other);
         if self.directories != other.directories {
             merge_directories(&mut self.directories, &[None]);
         }
@@ -128,9 +128,9 @@ impl State {
     /// Estimates the cost of comparing or merging two states.
     pub fn merge_cost(&self, other: &Self) -> usize {
         if Rc::ptr_eq(&self.variables, &other.variables) {
-            1 + self.vacated.len()
+            1 + self.moved_away.len()
         } else {
-            self.size() + other.size() + self.vacated.len()
+            self.size() + other.size() + self.moved_away.len()
         }
     }
 

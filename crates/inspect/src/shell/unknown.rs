@@ -29,7 +29,7 @@ const SCRIPT_EXTENSIONS: &str = "sh bash zsh py js mjs ts rb pl php";
 const TEXT_EXTENSIONS: &str =
     "c cc cpp cs css ex exs go h html java json jsx kt md rs swift toml tsx txt yaml yml";
 /// The two-letter extensions that often follow another one, as in `app.test.ts`.
-const COMPOUND_EXTENSIONS: &str = "cs db ex go gz js kt md py rb ts xz";
+const COMPOUND_EXTENSIONS: &str = "cs db ex go gz js kt md py rb so tf ts xz";
 /// Common top-level domains that are not also common file extensions.
 const DOMAINS: &str = "com net org io dev ai co cloud info biz xyz me us uk de fr eu ru cn jp edu gov \
     app site online top tech internal corp lan invalid example";
@@ -255,7 +255,8 @@ impl Analyzer<'_> {
 /// Returns the host in a word that could be a relative path on another host, such as `db1:backups`.
 fn host_of_relative_path(word: &str) -> Option<&str> {
     let (host, path) = word.split_once(':')?;
-    let is_name = host.starts_with(char::is_alphabetic) && is_alphanumeric_or(host, b"-");
+    let host = host.rsplit('=').next()?;
+    let is_name = host.starts_with(char::is_alphabetic) && is_alphanumeric_or(host, b"-_");
     (is_name && is_plain(word) && !path.starts_with(|c: char| c.is_ascii_digit() || "/:".contains(c)))
         .then_some(host)
 }

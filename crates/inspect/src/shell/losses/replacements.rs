@@ -88,7 +88,7 @@ impl Analyzer<'_> {
                 let may_be_file = sources.len() == 1 && !target.text.ends_with('/') && !has_option("-t");
                 let has_file_name = looks_like_file_name(&target.text)
                     || in_word_list(&extension(&target.text), VERSION_EXTENSIONS);
-                // An unknown path can match many files, so the unlikely case is not checked.
+                // An unknown path is checked only as a file or only as a directory, if its name shows which.
                 if may_be_file || !target.text.contains("${") {
                     self.check_replacement(action, target, Some(source))?;
                 }
@@ -113,12 +113,11 @@ impl Analyzer<'_> {
             .iter()
             .any(|name| find_option(call, name).is_some())
             || has_untrusted_option(call);
+        let is_certain = !may_skip && source.is_literal() && self.state.directories.len() == 1;
         for directory in self.state.directories.iter().filter(|_| !self.is_remote) {
             let paths = [source, target].map(|file| fact_path(directory.as_deref(), &file.text));
             if let [Some(from), Some(to)] = paths {
-                let vacated = Rc::make_mut(&mut self.state.vacated);
-                vacated.extend((!may_skip).then(|| from.clone()));
-                vacated.remove(&to);
+                Rc::make_mut(&mut self.state.moved_away).extend(is_certain.then(|| from.clone()));
                 self.changes.moves.insert((from, to));
             }
         }
@@ -161,16 +160,26 @@ impl Analyzer<'_> {
             return Some(());
         }
         let mut files = Vec::from_iter(call.values_with(&Role::Write).cloned());
-        if find_option(call, "--remote-name").is_some() {
+        if ["--remote-name", "--timestamping"]
+            .iter()
+            .any(|name| find_option(call, name).is_some())
+        {
             for url in call.values_with(&Role::Url) {
                 files.push(url.with_text(url.text.split(['?', '#']).next()?.rsplit('/').next()?));
             }
         }
-        let directory = find_option(call, "--output-dir").and_then(|option| option.values.first());
-        let prefix = directory.map_or_else(String::new, |directory| format!("{}/", directory.text));
+        let directory = ["--output-dir", "--directory-prefix"]
+            .iter()
+            .find_map(|name| find_option(call, name))
+            .and_then(|option| option.values.first());
+        if let Some(directory) = directory {
+            // The directory applies only to some of the options that name files.
+            for file in files.clone() {
+                files.push(file.with_text(format!("{}/{}", directory.text, file.text)));
+            }
+        }
         for file in files.iter().filter(|file| file.text != "-") {
-            let target = file.with_text(format!("{prefix}{}", file.text));
-            self.check_replacement(FileAction::Overwrite, &target, None)?;
+            self.check_replacement(FileAction::Overwrite, file, None)?;
         }
         Some(())
     }
@@ -248,7 +257,11 @@ impl Analyzer<'_> {
                 && moves
                     .iter()
                     .any(|(from, to)| *from == path && Some(to) == source.as_ref());
-            if is_edit || moves_back || self.state.vacated.contains(&path) {
+            let is_refilled = moves.iter().any(|(_, to)| match to.split_once(['*', '?', '[']) {
+                Some((start, _)) => path.starts_with(start),
+                None => is_within(&path, to),
+            });
+            if is_edit || !is_refilled && (moves_back || self.state.moved_away.contains(&path)) {
                 continue;
             }
             let archive = source.as_ref().filter(|archive| {
@@ -261,9 +274,10 @@ impl Analyzer<'_> {
                 Some(archive) => machine.file_state(FileAction::Extract, &format!("{path}\n{archive}")),
                 None => machine.file_state(action, &path),
             };
-            let earlier_move = moves
-                .iter()
-                .find(|(from, to)| *to == path && Some(from) != source.as_ref());
+            let earlier_move = moves.iter().find(|(from, to)| {
+                (*to == path || action == FileAction::Merge && is_within(to, &path))
+                    && Some(from) != source.as_ref()
+            });
             let replaces_moved_file = earlier_move.is_some_and(|(from, to)| {
                 !(replaces_one_file(action)
                     && (self.is_directory(machine, to) || self.is_directory(machine, from)))
@@ -290,8 +304,8 @@ impl Analyzer<'_> {
         directory: Option<&str>,
     ) -> Option<()> {
         let name = target.file_name();
-        let is_remote = known_parts(&target.text).contains(':');
-        if target.text.is_empty() || is_remote || in_word_list(&extension(name), VERSION_EXTENSIONS) {
+        let names_host = known_parts(&target.text).contains(':');
+        if target.text.is_empty() || names_host || in_word_list(&extension(name), VERSION_EXTENSIONS) {
             return Some(());
         }
         let start = target.text.split(['$', '\\', '*', '?', '[']).next()?;
@@ -300,7 +314,7 @@ impl Analyzer<'_> {
             .context
             .project_dir
             .or(self.context.workspace.first().map(String::as_str));
-        let known = fact_path(directory, &parent);
+        let known = fact_path(directory, &parent).filter(|_| !start.is_empty());
         // In a temporary directory, an unknown name is usually that of a temporary file.
         let root = match known {
             Some(known)
@@ -311,8 +325,7 @@ impl Analyzer<'_> {
             {
                 return Some(());
             }
-            Some(known) if !start.is_empty() => Some(known),
-            _ => fact_path(project, "."),
+            known => known.or_else(|| fact_path(project, ".")),
         };
         let end = name.rsplit(['}', '\\', '*', '?', ']']).next()?;
         let wildcard = if end == name { "" } else { "*" };
@@ -326,9 +339,9 @@ impl Analyzer<'_> {
 
     /// Returns whether the script has created a directory at a path, or the path exists and is not a file.
     fn is_directory(&self, machine: &dyn Machine, path: &str) -> bool {
-        let [has_no_file, is_missing] = [FileAction::Overwrite, FileAction::CopyFrom]
+        let [is_not_file, is_missing] = [FileAction::Overwrite, FileAction::CopyFrom]
             .map(|action| machine.file_state(action, path) == Some(FileState::Missing));
-        has_no_file && !is_missing || self.changes.directories.has_any_in(path)
+        is_not_file && !is_missing || self.changes.directories.has_any_in(path)
     }
 
     /// Returns whether the source of a copy or a move appears to be a version of its target.
@@ -350,6 +363,11 @@ impl Analyzer<'_> {
             && !self.changes.old_versions.contains(source)
             && (is_generated || is_version(name, target_name) || is_version(target_name, name))
     }
+}
+
+fn is_within(path: &str, directory: &str) -> bool {
+    path.strip_prefix(directory)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 fn replaces_one_file(action: FileAction) -> bool {
