@@ -41,8 +41,18 @@ config: |
   format = "json"
 
 # The names of Secrets with files that `config` refers to, such as the secrets of notification
-# channels or an OIDC provider. Each key is mounted as a file next to the configuration file.
+# channels or of an issuer. Each key is mounted as a file next to the configuration file.
 configSecrets: []
+
+# Lets pods authenticate with ServiceAccount tokens instead of API keys. A pod's team is its
+# namespace, and its agent is NAMESPACE.SERVICEACCOUNT. See docs/operations/kubernetes.md.
+workloadIdentity:
+  # The namespaces to trust, such as [research, agents-*].
+  namespaces: []
+  # The organization of the agents. It needs a budget.
+  organization: default
+  # The audience that the pods request for their tokens. Give each release a different one.
+  audience: haltgate
 
 # The organizations, budgets and guards that `haltgate apply` sets after each installation,
 # upgrade and rollback, such as
@@ -222,7 +232,7 @@ passthrough:
 networkPolicy:
   enabled: true
   # The NetworkPolicy peers that may connect to the gRPC and HTTPS ports. If it is empty, any source
-  # may connect. Clients always need a certificate or an API key.
+  # may connect. Clients always need a certificate, a token or an API key.
   from: []
 
 monitoring:

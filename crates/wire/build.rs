@@ -2,7 +2,7 @@
 //! reflection.
 //!
 //! It also derives serde traits for the guard messages, so that guard files have the same keys as
-//! `GuardConfig`.
+//! `GuardConfig`. The same applies to issuer files.
 //!
 //! Users write guards in TOML or JSON files.
 
@@ -42,7 +42,14 @@ const GUARD_MESSAGES: [(&str, MissingKeys); 19] = [
     ("KeyPath", MissingKeys::Transparent),
 ];
 
-/// The handling of keys that a guard file omits.
+/// The messages that make up an issuer file.
+const ISSUER_MESSAGES: [(&str, MissingKeys); 3] = [
+    ("Issuer", MissingKeys::Zero),
+    ("IssuerRole", MissingKeys::Rejected),
+    ("ClaimValues", MissingKeys::Transparent),
+];
+
+/// The handling of keys that a file omits.
 enum MissingKeys {
     /// They are an error, unless the field is optional.
     Rejected,
@@ -65,6 +72,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     )?;
     let mut builder = prost_build::Config::new();
     builder.bytes([".haltgate.peer"]);
+    // An exported issuer must have its keys in a stable order.
+    builder.btree_map([".haltgate.admin.v1.Issuer"]);
     // Few calls have a proposal, so it should not enlarge every request.
     builder.boxed(".shackle.v1.PreExecRequest.proposal");
     builder.boxed(".shackle.v1.PreExecRequest.conversation");
@@ -77,14 +86,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     #[cfg(feature = "grpc")]
     builder.service_generator(tonic_prost_build::configure().service_generator());
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
-    for (name, missing_keys) in GUARD_MESSAGES {
+    let guards = GUARD_MESSAGES.map(|(name, keys)| (format!("shackle.v1.{name}"), keys));
+    let issuers = ISSUER_MESSAGES.map(|(name, keys)| (format!("haltgate.admin.v1.{name}"), keys));
+    for (path, missing_keys) in guards.into_iter().chain(issuers) {
         let options = match missing_keys {
             MissingKeys::Rejected => "deny_unknown_fields",
             MissingKeys::Zero => "default, deny_unknown_fields",
             MissingKeys::Transparent => "transparent",
         };
         let derived = format!("#[derive(serde::Serialize, serde::Deserialize)]\n#[serde({options})]");
-        let path = format!("shackle.v1.{name}");
         builder.type_attribute(format!(".{path}"), derived);
         let message = pool.get_message_by_name(&path).ok_or(path)?;
         for field in message.fields() {

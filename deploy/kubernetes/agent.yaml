@@ -67,26 +67,38 @@ spec:
           securityContext: &restricted
             allowPrivilegeEscalation: false
             capabilities: { drop: [ALL] }
+        # The relay adds the pod's current token to each model request.
+        - name: relay
+          image: registry.example.com/haltgate:0.1.0
+          restartPolicy: Always
+          securityContext: *restricted
+          args:
+            - proxy
+            - --relay-to=https://haltgate-proxy.haltgate.svc.cluster.local:4000
+            - --api-key-file=/etc/haltgate/token
+            - --ca=/etc/haltgate/ca.crt
+          volumeMounts:
+            - { name: haltgate, mountPath: /etc/haltgate }
       containers:
         - name: agent
           image: registry.example.com/your-agent:1.0
           securityContext: *restricted
           env:
-            - name: HALTGATE_API_KEY
-              valueFrom:
-                secretKeyRef: { name: haltgate-key, key: key }
+            # The providers' SDKs require a key, which the proxy replaces with the real one.
+            - { name: OPENAI_API_KEY, value: unused }
+            - { name: OPENAI_BASE_URL, value: "http://127.0.0.1:4000/openai/v1" }
+            - { name: ANTHROPIC_API_KEY, value: unused }
+            - { name: ANTHROPIC_BASE_URL, value: "http://127.0.0.1:4000/anthropic" }
+            # Only Haltgate's SDK needs these variables and the volume.
             - { name: HALTGATE_URL, value: "https://haltgate-https.haltgate.svc.cluster.local:8443" }
             - { name: HALTGATE_CA, value: /etc/haltgate/ca.crt }
-            # The providers' SDKs send the Haltgate key, which the proxy replaces with the real one.
-            - { name: OPENAI_API_KEY, value: $(HALTGATE_API_KEY) }
-            - { name: OPENAI_BASE_URL, value: "https://haltgate-proxy.haltgate.svc.cluster.local:4000/openai/v1" }
-            - { name: ANTHROPIC_API_KEY, value: $(HALTGATE_API_KEY) }
-            - { name: ANTHROPIC_BASE_URL, value: "https://haltgate-proxy.haltgate.svc.cluster.local:4000/anthropic" }
-            # Python and Node.js read these variables. The first one replaces the default CAs, so add
-            # those to the ConfigMap if the agent's tools use other HTTPS servers.
-            - { name: SSL_CERT_FILE, value: /etc/haltgate/ca.crt }
-            - { name: NODE_EXTRA_CA_CERTS, value: /etc/haltgate/ca.crt }
+            - { name: HALTGATE_API_KEY_FILE, value: /etc/haltgate/token }
           volumeMounts:
-            - { name: haltgate-ca, mountPath: /etc/haltgate }
+            - { name: haltgate, mountPath: /etc/haltgate }
       volumes:
-        - { name: haltgate-ca, configMap: { name: haltgate-ca } }
+        - name: haltgate
+          projected:
+            sources:
+              # The Kubernetes API does not accept a token with this audience.
+              - serviceAccountToken: { audience: haltgate, path: token }
+              - configMap: { name: haltgate-ca }

@@ -1,6 +1,7 @@
 """Checks that the chart's objects and the example agent fit together. scripts/test/helm-chart runs this."""
 
 import json
+import re
 import socket
 import subprocess
 import sys
@@ -79,6 +80,21 @@ class Proxy(unittest.TestCase):
         self.assertEqual(tls["ca"]["secret"]["name"], certificate["secretName"])
 
 
+class WorkloadIdentity(unittest.TestCase):
+    def test_nodes_get_a_token_only_to_read_the_public_keys(self):
+        self.assertFalse(pods(render())["node"]["spec"]["automountServiceAccountToken"])
+        rendered = pods(render(workloadIdentity={"namespaces": ["a"]}, config='[[issuer_connections]]\nurl = "https://id.example"'))
+        self.assertTrue(rendered["node"]["spec"]["automountServiceAccountToken"])
+        self.assertEqual(settings(rendered["prepare"]), settings(rendered["node"]))
+        _, added = settings(rendered["node"])["issuer_connections"]
+        self.assertIn(json.dumps(added["url"]), (ROOT / "crates/kubernetes/src/workload_identity.rs").read_text())
+
+    def test_another_namespace_restarts_only_the_controller(self):
+        old, new = (pods(render(workloadIdentity={"namespaces": names})) for names in (["a"], ["a", "b-*"]))
+        self.assertEqual([name for name in new if old[name] != new[name]], ["controller"])
+        self.assertIn("--workload-namespace=b-*", new["controller"]["spec"]["containers"][0]["args"])
+
+
 class Jobs(unittest.TestCase):
     def test_only_pods_that_complete_get_the_metadata_for_jobs(self):
         shared, jobs = ({"podLabels": {"mesh": value}, "podAnnotations": {"mesh": value}} for value in ("true", "false"))
@@ -107,12 +123,10 @@ class ExampleAgent(unittest.TestCase):
 
     def test_policy_allows_exactly_the_urls_of_the_agent(self):
         objects, needed = render(), set()
-        for variable in self.spec["containers"][0]["env"]:
-            if variable["name"].endswith("_URL"):
-                url = urlsplit(variable["value"])
-                service = objects[f"Service/{url.hostname.partition('.')[0]}"]["spec"]
-                self.assertEqual(url.port, service["ports"][0]["port"])
-                needed |= {(name, url.port) for name in selected({"matchLabels": service["selector"]}, pods(objects))}
+        for url in map(urlsplit, re.findall(r'https://[^"]+', json.dumps(self.spec))):
+            service = objects[f"Service/{url.hostname.partition('.')[0]}"]["spec"]
+            self.assertEqual(url.port, service["ports"][0]["port"])
+            needed |= {(name, url.port) for name in selected({"matchLabels": service["selector"]}, pods(objects))}
         rules = [(peer["podSelector"], port["port"]) for rule in POLICY["spec"]["egress"] for peer in rule["to"] for port in rule["ports"]]
         self.assertEqual({(name, port) for selector, port in rules for name in selected(selector, pods(objects))}, needed)
 

@@ -111,10 +111,13 @@ class DisposableNode(Node):
 
 
 class DevNode(DisposableNode, ClusterAdmin):
-    """A single in-memory node."""
+    """A single in-memory node. `settings` is appended to its configuration."""
 
-    def __init__(self) -> None:
-        super().__init__(BINARY, Path(tempfile.mkdtemp(prefix="haltgate-")))
+    def __init__(self, settings: str = "") -> None:
+        directory = Path(tempfile.mkdtemp(prefix="haltgate-"))
+        if settings:
+            LocalCluster(directory, settings, nodes=1)
+        super().__init__(BINARY, directory)
         self.endpoints = self.info["grpc"]
         self.tls = ssl.create_default_context(cafile=self.ca)
         self.put_guard("")

@@ -51,9 +51,12 @@ class ProxyProcess:
         config.write_text(f'listen = "127.0.0.1:0"\n{settings}')
         variables |= {"HALTGATE_URL": urls, "HALTGATE_CA": str(ca), "PROVIDER_KEY": PROVIDER_KEY}
         limit = ["prlimit", f"--nofile={open_files}"] if open_files else []
+        self._start(["--config", str(config)], variables, limit)
+
+    def _start(self, options: list[str], variables: dict[str, str], limit: list[str]) -> None:
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
-                [*limit, "setpriv", "--pdeathsig", "KILL", BINARY, "proxy", "--config", config],
+                [*limit, "setpriv", "--pdeathsig", "KILL", BINARY, "proxy", *options],
                 env={"PATH": os.environ["PATH"], **variables},
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -92,6 +95,16 @@ class ProxyProcess:
         """Sends a request, and returns the status and the body of the response."""
         response = self.open(key, path, body, session)
         return response.status, read_rest(response)
+
+
+class RelayProcess(ProxyProcess):
+    """A relay to the proxy at `url`."""
+
+    def __init__(self, url: str, key_file: Path) -> None:
+        self._directory = tempfile.TemporaryDirectory(prefix="haltgate-relay-")
+        self.log = Path(self._directory.name, "log")
+        options = [f"--relay-to={url}", f"--api-key-file={key_file}", "--listen=127.0.0.1:0"]
+        self._start(options, {}, [])
 
 
 class Agent:
@@ -172,7 +185,7 @@ def issue_key(admin: ClusterAdmin, agent: str, budget: str = "unlimited") -> str
     return str(admin.cli("access", "api-key", "issue", f"org/acme/agent/{agent}")["key"])
 
 
-def issue_certificate(node: DevNode, identity: str, *options: str) -> dict[str, str]:
+def issue_certificate(node: ClusterAdmin, identity: str, *options: str) -> dict[str, str]:
     """Returns the variables with which a proxy uses a new certificate."""
     name = uuid.uuid4().hex
     command = [

@@ -333,6 +333,7 @@ async fn non_member_node_certificate_is_rejected() {
             certificate_keys: None,
             proxy: None,
             attribution: None,
+            issuer: None,
         },
         scope: "org/acme".parse().unwrap(),
         justification: "forged".to_owned(),

@@ -194,6 +194,17 @@ resources:
   {{- toYaml .Values.toolResources | nindent 2 }}
 {{- end -}}
 
+{{- /* The nodes' configuration file. It omits the namespaces, so adding one restarts no node. */ -}}
+{{- define "haltgate.nodeConfig" -}}
+{{ .Values.config | default "" }}
+{{- if .Values.workloadIdentity.namespaces }}
+[[issuer_connections]]
+url = "https://kubernetes.default.svc/openid/v1/jwks"
+ca = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt"
+token_file = "/var/run/secrets/kubernetes.io/serviceaccount/token"
+{{- end }}
+{{- end -}}
+
 {{- /*
 The node settings that override `config`. HALTGATE_NODE_ID must be defined first.
 `haltgate kubernetes node` extends the address 0.0.0.0 to IPv6.

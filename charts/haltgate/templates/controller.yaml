@@ -50,6 +50,13 @@ spec:
             - controller
             {{- include "haltgate.releaseArgs" . | nindent 12 }}
             - --replicas={{ .Values.replicas }}
+            {{- with .Values.workloadIdentity }}
+            {{- range .namespaces }}
+            - --workload-namespace={{ . }}
+            {{- end }}
+            - --workload-organization={{ .organization }}
+            - {{ print "--workload-audience=" .audience | quote }}
+            {{- end }}
             {{- if .Values.restore.from }}
             - --restore
             {{- end }}

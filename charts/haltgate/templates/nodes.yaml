@@ -37,11 +37,12 @@ spec:
       {{- include "haltgate.nodes" . | nindent 6 }}
   template:
     metadata:
-      {{- include "haltgate.podMetadata" (list . "node" (dict "haltgate/config" .Values.config)) | nindent 6 }}
+      {{- include "haltgate.podMetadata" (list . "node" (dict "haltgate/config" (include "haltgate.nodeConfig" .))) | nindent 6 }}
     spec:
       {{- include "haltgate.pod" . | nindent 6 }}
       serviceAccountName: {{ include "haltgate.serviceAccount" . }}
-      automountServiceAccountToken: false
+      # Kubernetes lets every ServiceAccount read the public keys for tokens, without a Role.
+      automountServiceAccountToken: {{ not (empty .Values.workloadIdentity.namespaces) }}
       {{- with .Values.affinity }}
       affinity:
         {{- toYaml . | nindent 8 }}

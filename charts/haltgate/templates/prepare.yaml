@@ -55,7 +55,7 @@ spec:
   ttlSecondsAfterFinished: 600
   template:
     metadata:
-      {{- include "haltgate.jobMetadata" (list . "prepare" (dict "haltgate/config" .Values.config "haltgate/proxy" .Values.proxy.config)) | nindent 6 }}
+      {{- include "haltgate.jobMetadata" (list . "prepare" (dict "haltgate/config" (include "haltgate.nodeConfig" .) "haltgate/proxy" .Values.proxy.config)) | nindent 6 }}
     spec:
       {{- include "haltgate.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}-prepare

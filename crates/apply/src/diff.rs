@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use haltgate_state_machine::Scope;
+use haltgate_wire::admin::issuer;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -11,11 +12,11 @@ use crate::channels::Channel;
 use crate::file::FormatError;
 use crate::state::{Settings, State};
 
-/// A budget, a channel, a suspension or a guard that differs.
+/// A budget, a channel, an issuer, a suspension or a guard that differs.
 #[derive(Debug, Serialize)]
 pub struct Change {
     pub action: Action,
-    /// `budget`, `channel`, `suspension` or `guard`.
+    /// `budget`, `channel`, `issuer`, `suspension` or `guard`.
     pub kind: &'static str,
     pub name: String,
     pub before: Value,
@@ -25,7 +26,7 @@ pub struct Change {
     pub texts: [String; 2],
 }
 
-/// What happens to a budget, a channel, a suspension or a guard.
+/// What happens to a budget, a channel, an issuer, a suspension or a guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -57,6 +58,11 @@ pub fn changes(current: &State, target: &State) -> Result<Vec<Change>, FormatErr
         for (name, channel) in BTreeMap::from_iter(sides.iter().flat_map(|side| &side.channels)) {
             let summaries = sides.map(|side| side.channels.get(name).map(Channel::summary));
             changes.extend(Change::new("channel", channel.id.to_string(), summaries)?);
+        }
+        let issuers = sides.map(|side| side.issuers.as_ref());
+        for name in BTreeMap::from_iter(issuers.into_iter().flatten().flatten()).into_keys() {
+            let tables = issuers.map(|side| side?.get(name).cloned().map(issuer::to_message));
+            changes.extend(Change::new("issuer", name.clone(), tables)?);
         }
         let [old_guard, new_guard] = sides.map(Settings::guard_config);
         if old_guard != new_guard {

@@ -16,6 +16,7 @@ use crate::budget_table::BudgetTable;
 use crate::channel_table::ChannelTable;
 use crate::channels;
 use crate::guard_order;
+use crate::issuers::IssuerTables;
 use crate::state::{Settings, State, field_path, guard_rows, invalid, invalid_at};
 use crate::unique_keys::unique_keys;
 
@@ -50,6 +51,8 @@ struct File {
     budgets: BTreeMap<String, BudgetTable>,
     #[serde(deserialize_with = "unique_keys", skip_serializing_if = "BTreeMap::is_empty")]
     channels: BTreeMap<String, ChannelTable>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    issuers: Option<IssuerTables>,
     #[serde(deserialize_with = "unique_keys")]
     organizations: BTreeMap<String, ScopeTable>,
 }
@@ -102,6 +105,9 @@ pub fn parse(text: &str, owner: Owner) -> Result<State, ValidationError> {
                 },
             )?;
         }
+    }
+    if let Some(issuers) = file.issuers {
+        issuers.add_to(&mut state)?;
     }
     for (name, mut table) in file.organizations {
         let id = OrganizationId::parse(&name)
@@ -209,7 +215,10 @@ fn parse_guard(scope: &GuardScope, config: &GuardConfig) -> Result<Guard, Valida
 /// # Errors
 /// Fails if the syntax cannot represent a value.
 pub fn format(state: &State, owner: Owner, syntax: Syntax) -> Result<String, FormatError> {
-    let mut file = File::default();
+    let mut file = File {
+        issuers: IssuerTables::new(state),
+        ..File::default()
+    };
     for (scope, settings) in state {
         if scope.owner() != owner || settings.is_empty() {
             continue;

@@ -1,5 +1,5 @@
 //! The planner behind `haltgate apply` and `haltgate apply --export`, which manage one owner's
-//! budgets, guards, channels and suspensions in a file.
+//! budgets, guards, channels, issuers and suspensions in a file.
 //!
 //! A [`state::State`] comes from a [file](mod@file) or from a cluster. A [`plan::Plan`] has the
 //! admin commands that safely turn one state into another, and [`diff`] lists what they change.
@@ -20,6 +20,7 @@ pub mod channels;
 pub mod diff;
 pub mod file;
 mod guard_order;
+pub mod issuers;
 pub mod plan;
 pub mod state;
 #[cfg(test)]

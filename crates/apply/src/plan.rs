@@ -7,6 +7,9 @@
 //! 2. The guards change, in the order that `guard_order` finds.
 //! 3. The budgets get their new settings, and suspensions are lifted.
 //!
+//! Issuers are deleted and narrowed in part 1. Any other change can admit new callers, so it follows
+//! part 3, when their limits exist.
+//!
 //! Channels restrict nothing, so they change last, where a failure cannot hold up a restriction.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,12 +20,14 @@ use haltgate_state_machine::row::BudgetId;
 use haltgate_state_machine::row::channel::ChannelId;
 use haltgate_state_machine::{GuardScope, Owner, Scope};
 use haltgate_wire::ValidationError;
-use haltgate_wire::proto::haltgate::admin::v1::{BudgetSettings, ChannelsSetRequest};
+use haltgate_wire::admin::issuer;
+use haltgate_wire::proto::haltgate::admin::v1::{BudgetSettings, ChannelsSetRequest, Issuer};
 
 use crate::budget_order;
 use crate::channel_table::Channels;
 use crate::guard_order::{self, Bundle};
-use crate::state::{Budgets, Settings, State, guard_rows, invalid};
+use crate::issuers;
+use crate::state::{Budgets, Issuers, Settings, State, guard_rows, invalid};
 
 /// The commands that apply a configuration, in a safe order.
 #[derive(Debug)]
@@ -50,6 +55,8 @@ pub enum Step {
     DeleteBudget(BudgetId),
     SetChannel(ChannelId, Box<ChannelsSetRequest>),
     DeleteChannel(ChannelId),
+    SetIssuer(String, Box<Issuer>),
+    DeleteIssuer(String),
     WriteGuards(Bundle),
 }
 
@@ -60,6 +67,7 @@ impl Step {
             Self::Suspend(scope) | Self::Resume(scope) => scope.organization(),
             Self::SetBudget(id, _) | Self::DeleteBudget(id) => id.organization.as_ref(),
             Self::SetChannel(id, _) | Self::DeleteChannel(id) => id.organization.as_ref(),
+            Self::SetIssuer(..) | Self::DeleteIssuer(_) => None,
             Self::WriteGuards(bundle) => bundle.iter().map(|put| put.scope.organization()).min()?,
         }
     }
@@ -128,12 +136,13 @@ impl Plan {
                     .push(budget_steps(from, to));
             }
         }
-        let mut stages = Vec::from_iter([suspend].into_iter().chain(tighten));
+        let [narrow, widen] = issuer_stages(current, &target);
+        let mut stages = Vec::from_iter([suspend, narrow].into_iter().chain(tighten));
         for stage in guard_order::stages(current, &target, &stopped)? {
             let steps = |bundles: Vec<Bundle>| Vec::from_iter(bundles.into_iter().map(Step::WriteGuards));
             stages.push(stage.into_iter().map(steps).collect());
         }
-        stages.extend(loosen.into_iter().chain([resume]).chain(channels));
+        stages.extend(loosen.into_iter().chain([resume, widen]).chain(channels));
         Ok(Self {
             target,
             stages,
@@ -168,6 +177,25 @@ fn channel_steps(from: &Channels, to: &Channels) -> Vec<Step> {
         .collect()
 }
 
+/// Returns the changes to issuers that admit no new callers, and then the others.
+fn issuer_stages(current: &State, target: &State) -> [Stage; 2] {
+    let absent = Issuers::new();
+    let [from, to] = [current, target].map(|state| issuers::of(state).unwrap_or(&absent));
+    let deleted = from.keys().filter(|name| !to.contains_key(*name));
+    let mut narrow = Vec::from_iter(deleted.map(|name| vec![Step::DeleteIssuer(name.clone())]));
+    let mut widen = Stage::new();
+    for (name, new) in to {
+        let stage = match from.get(name) {
+            Some(old) if old == new => continue,
+            Some(old) if old.only_widens(new) => &mut narrow,
+            Some(_) | None => &mut widen,
+        };
+        let message = Box::new(issuer::to_message(new.clone()));
+        stage.push(vec![Step::SetIssuer(name.clone(), message)]);
+    }
+    [narrow, widen]
+}
+
 /// Adds the declared objects to `target`, and returns the scopes that must stay halted.
 fn merge(target: &mut State, declared: &State, prune: bool) -> Vec<Scope> {
     let mut kept_halts = Vec::new();
@@ -176,6 +204,13 @@ fn merge(target: &mut State, declared: &State, prune: bool) -> Vec<Scope> {
         settings.guard = new.guard.clone().or(settings.guard.take());
         settings.budgets.extend(new.budgets.clone());
         settings.channels.extend(new.channels.clone());
+        if let Some(declared) = &new.issuers {
+            let issuers = settings.issuers.get_or_insert_default();
+            if prune {
+                issuers.clear();
+            }
+            issuers.extend(declared.clone());
+        }
         match new
             .suspended
             .or((prune && settings.is_suspended()).then_some(false))
@@ -243,6 +278,7 @@ pub fn check_access(
         let key = match (settings.budgets.is_empty(), settings.channels.is_empty()) {
             (false, _) => "budgets",
             (true, false) => "channels",
+            (true, true) if settings.issuers.is_some() => "issuers",
             (true, true) => "",
         };
         match organization {

@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 use haltgate_decision::BudgetName;
 use haltgate_state_machine::row::halt::SUSPENSION_INCIDENT;
+use haltgate_state_machine::row::issuer::Issuer;
 use haltgate_state_machine::row::{Budget, Key, Row};
 use haltgate_state_machine::{Guard, GuardScope, Owner};
 use haltgate_wire::ValidationError;
@@ -21,6 +22,7 @@ use crate::channel_table::Channels;
 /// The settings of every scope. What covers all organizations is under [`GuardScope::Default`].
 pub type State = BTreeMap<GuardScope, Settings>;
 pub(crate) type Budgets = BTreeMap<BudgetName, Budget>;
+pub(crate) type Issuers = BTreeMap<String, Issuer>;
 
 /// The objects of one scope and owner.
 #[derive(Debug, Clone, Default)]
@@ -28,6 +30,8 @@ pub struct Settings {
     pub(crate) budgets: Budgets,
     pub(crate) channels: Channels,
     pub(crate) guard: Option<Guard>,
+    /// The issuers, or `None` if a file does not manage them. Only the default scope has any.
+    pub(crate) issuers: Option<Issuers>,
     /// Whether `apply` halts the scope, or `None` if a file does not say.
     pub(crate) suspended: Option<bool>,
     /// Whether a person or a detector has engaged the halt that `apply` uses for the scope.

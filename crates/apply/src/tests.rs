@@ -29,6 +29,8 @@ fn describe_plan(plan: &Plan) -> Vec<String> {
         Step::DeleteBudget(id) => format!("delete {id}"),
         Step::SetChannel(id, _) => format!("set {id}"),
         Step::DeleteChannel(id) => format!("delete {id}"),
+        Step::SetIssuer(name, _) => format!("set issuer {name}"),
+        Step::DeleteIssuer(name) => format!("delete issuer {name}"),
         Step::WriteGuards(bundle) => {
             let verb = |is_deletion| if is_deletion { "delete" } else { "put" };
             Vec::from_iter(
@@ -47,6 +49,32 @@ fn many(default: &str, each: &str) -> String {
     let tables = (0..17)
         .map(|number| format!("[organizations.o{number}]\nbudgets.total.amount = 1\nguard = {{ {each} }}\n"));
     format!("default = {{ {default} }}\n{}", String::from_iter(tables))
+}
+
+#[test]
+fn issuers_are_narrowed_before_other_changes_and_widened_after_them() {
+    let file = |calls: u8, issuers: [(&str, &str); 4]| {
+        let tables = issuers.map(|(name, subjects)| {
+            format!(
+                "[issuers.{name}]\nurl = 'https://id.example'\naudience = '{name}'\norganization = 'a'\n\
+                 agent = 'b'\nrequire.sub = [{subjects}]\n"
+            )
+        });
+        format!("default.max_total_calls = {calls}\n{}", tables.concat())
+    };
+    let (one, two) = ("'x'", "'x', 'y'");
+    let old = file(1, [("old", one), ("narrow", two), ("same", one), ("wide", one)]);
+    let new = file(2, [("new", one), ("narrow", one), ("same", one), ("wide", two)]);
+    assert_eq!(
+        commands(&old, &new),
+        [
+            "delete issuer old",
+            "set issuer narrow",
+            "put default",
+            "set issuer new",
+            "set issuer wide"
+        ]
+    );
 }
 
 #[test]

@@ -6,7 +6,6 @@
 //! without being detected.
 
 use std::path::Path;
-use std::time::Duration;
 
 use axum::http::StatusCode;
 use futures::future::join_all;
@@ -14,8 +13,7 @@ use haltgate_audit::transparency::merkle::Prover;
 use haltgate_audit::transparency::signed_note::NoteSignature;
 use haltgate_audit::transparency::witness;
 use haltgate_audit::{Checkpoint, Frontier, WitnessKey, canonical_encoding};
-use haltgate_client::Credentials;
-use haltgate_client::remote::Remote;
+use haltgate_client::remote::{Remote, RemoteOptions};
 use haltgate_local_node::files::AtomicFile;
 use haltgate_terminal::{Diagnostic as _, ExitStatus, file_error, output};
 use haltgate_wire::proto::haltgate::audit::v1 as proto;
@@ -116,13 +114,10 @@ pub async fn fetch(remote: &Remote, size: u64) -> Result<Checkpoint, ToolError> 
 /// Returns a checkpoint signed by every reachable node, and a connection to one of those nodes.
 /// Fails unless a majority of the endpoints signs it, or if the nodes' logs differ. After a fork,
 /// it prints both checkpoints as evidence.
-pub async fn fetch_cosigned(
-    endpoints: &[String],
-    credentials: &Credentials,
-    timeout: Duration,
-) -> Result<(Remote, Checkpoint), ToolError> {
+pub async fn fetch_cosigned(cluster: &RemoteOptions) -> Result<(Remote, Checkpoint), ToolError> {
+    let endpoints = &cluster.endpoints;
     let connect = async |endpoint: &String| {
-        let remote = Remote::new(std::slice::from_ref(endpoint), credentials, timeout)?;
+        let remote = cluster.connect_to(endpoint)?;
         let size = fetch(&remote, 0).await?.size;
         Ok::<_, ToolError>((remote, size))
     };
@@ -261,7 +256,7 @@ async fn prove(
                 to_sequence: checkpoint.size,
                 sign: false,
             };
-            let mut items = remote.subscribe(request).await?;
+            let mut items = remote.audit_stream(request).await?;
             while prover.tree().size() < checkpoint.size {
                 let item = tokio::time::timeout(remote.timeout, items.message()).await;
                 let item = item.map_err(|_elapsed| incomplete())??;

@@ -38,7 +38,7 @@ pub async fn export(remote: &Remote, path: &Path, first: u64) -> Result<u64, Too
     };
     // Follow the log until the first `size` entries are sealed. Give up if no seal arrives within
     // the timeout.
-    let mut items = remote.subscribe(request).await?;
+    let mut items = remote.audit_stream(request).await?;
     let mut seal_deadline = Instant::now() + remote.timeout;
     let bar = progress::entries(EXPORT_LABEL, size);
     while export.sealed < size {

@@ -207,6 +207,17 @@ details! {
             "authorities {authorities} require_signed_commands {require_signed_commands} signing_exempt {signing_exempt}"
         );
 
+    /// The new settings of an issuer or, if it was deleted or lost its roles, the previous ones.
+    70 Issuer for IssuerSet | IssuerProposed | IssuerDeleted | IssuerRolesRemoved {
+        0 name: String, 1 digest: Digest, 2 settings: Vec<String>,
+    } => format!("{name} {} digest {digest}", settings.join(" "));
+    /// A person received the login or console link `id`. `subject` is the `sub` claim.
+    71 SignedIn for SignedIn { 0 id: String, 1 issuer: String, 2 subject: String, 3 identities: Vec<String> }
+        => format!("{id} as {} issuer {issuer} subject {subject}", identities.join(" "));
+    /// A user issued a personal key.
+    72 PersonalKeyIssued for CredentialIssued { 0 id: String, 1 holder: String, 2 expires_at as "expires_at_ns": Timestamp }
+        => format!("{id} for {holder} until {} personal", time(expires_at));
+
     /// A user viewed recorded arguments.
     40 ArgumentsViewed for ArgumentsViewed { 0 sessions: Vec<SessionCalls> } => join(sessions, " ");
     /// A policy simulation read the recorded arguments of `records` calls.

@@ -141,5 +141,17 @@ haltgate_decision::string_enum! {
         141 CheckInChanged "check_in_changed",
         /// A notification channel was created, changed or deleted.
         193 ChannelChanged "channel_changed",
+        /// An issuer was created or changed.
+        230 IssuerSet "issuer_set",
+        /// The first of two admins requested a change to an issuer.
+        231 IssuerProposed "issuer_proposed",
+        /// An issuer was deleted.
+        232 IssuerDeleted "issuer_deleted",
+        /// A restore removed the roles of an issuer.
+        233 IssuerRolesRemoved "issuer_roles_removed",
+        /// A person signed in with an issuer, or refreshed a login.
+        234 SignedIn "signed_in",
+        /// A person ended a login.
+        235 SignedOut "signed_out",
     }
 }

@@ -76,6 +76,8 @@ haltgate_decision::string_enum! {
         160 RequireCheckIn "require_check_in",
         /// Changes a notification channel.
         193 ChangeChannel "change_channel",
+        /// Creates or changes an issuer.
+        230 SetIssuer "set_issuer",
     }
 }
 
@@ -88,14 +90,15 @@ impl CommandKind {
         };
         let is_operator = matches!(role, "operator" | "admin");
         match self {
-            Self::OpenConsole | Self::IssueToken => role != "detector",
+            Self::OpenConsole => role != "detector",
+            Self::IssueToken => !matches!(role, "detector" | "member"),
             // The state machine limits approvers and auditors to the guards that they own.
             Self::PutGuards => is_operator || matches!(role, "approver" | "auditor"),
             Self::Decide => role == "approver",
             Self::Release | Self::ReinstateIdentity | Self::EraseArguments | Self::RequireCheckIn => {
                 role == "admin"
             }
-            Self::RetireKey | Self::SetAuthorities | Self::SetPriceTable => {
+            Self::RetireKey | Self::SetAuthorities | Self::SetPriceTable | Self::SetIssuer => {
                 role == "admin" && organization.is_none()
             }
             Self::ActivateVersion | Self::ChangeMembers => is_operator && organization.is_none(),
@@ -119,7 +122,11 @@ pub fn parse_user(name: &str) -> Option<(Option<&str>, &str)> {
         ["cluster", role, _] => (None, role),
         _ => return None,
     };
-    matches!(role, "approver" | "operator" | "auditor" | "admin" | "detector").then_some((organization, role))
+    matches!(
+        role,
+        "approver" | "operator" | "auditor" | "admin" | "detector" | "member"
+    )
+    .then_some((organization, role))
 }
 
 /// Separates the issuer's user name from the token's name in the identity of a service token, such

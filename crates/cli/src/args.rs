@@ -30,6 +30,7 @@ mod hook;
 mod kill_switch;
 mod kubernetes;
 mod local;
+mod login;
 mod mcp;
 mod prices;
 mod proxy;
@@ -43,6 +44,7 @@ mod time;
 mod usage;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use access::*;
@@ -59,11 +61,13 @@ pub use context::*;
 pub use detector::*;
 pub use development::*;
 pub use guards::*;
+use haltgate_local_node::saved_login::SavedLogin;
 use haltgate_state_machine::Owner;
 pub use hook::*;
 pub use kill_switch::*;
 pub use kubernetes::*;
 pub use local::*;
+pub use login::*;
 pub use prices::*;
 pub use run::*;
 pub use session::*;
@@ -135,8 +139,9 @@ pub enum Command {
     /// A base URL variable that is already set, such as `OPENAI_BASE_URL`, names the upstream.
     /// If the command is a coding agent, it also gets Haltgate's hooks for this run.
     ///
-    /// This uses the cluster in `HALTGATE_URL` or `HALTGATE_ENDPOINTS` if one is set, and otherwise
-    /// a local node. It prints a summary to standard error, and exits with the command's status.
+    /// This uses the cluster in `HALTGATE_URL` or `HALTGATE_ENDPOINTS` if one is set, or else that
+    /// of `haltgate login`, or else a local node.
+    /// It prints a summary to standard error, and exits with the command's status.
     /// The status is 8 if a budget stopped the command's work, 127 if the command was not found,
     /// and 126 if it could not be executed.
     #[command(after_help = examples![
@@ -162,6 +167,28 @@ pub enum Command {
     /// `haltgate run` uses, and starts that node if necessary.
     #[command(subcommand, after_help = examples!["haltgate context list", "haltgate context use prod"])]
     Context(Context),
+    /// Sign in to a cluster with your company account.
+    ///
+    /// This opens your browser, saves the login and selects it as a context, whose name is the URL.
+    /// The login refreshes itself. See docs/how-to/sign-in.md.
+    #[command(after_help = examples![
+        "haltgate login https://haltgate.example.com",
+        "haltgate login https://10.0.0.1:8443 --ca ca.crt --device",
+    ])]
+    Login(Login),
+    /// Sign out of a cluster on this machine.
+    ///
+    /// This also revokes the key that this machine's coding agents use, but not your other keys.
+    #[command(after_help = examples!["haltgate logout"])]
+    Logout {
+        /// HTTPS address of the cluster. The default is that of your current login.
+        url: Option<String>,
+    },
+    /// Show your identity, spend, budgets, runs and recent denials.
+    ///
+    /// With a certificate instead of a login, this shows only the certificate's identity.
+    #[command(after_help = examples!["haltgate whoami"])]
+    Whoami(RemoteArgs),
 
     /// Request a verdict for one tool call, as an agent would.
     ///
@@ -198,7 +225,7 @@ pub enum Command {
     ///
     /// This serves the console on a loopback port until you press Ctrl+C, and signs one browser in
     /// with the identity of your certificate. It needs only the cluster's gRPC port, so it also works
-    /// through `kubectl port-forward`.
+    /// through `kubectl port-forward`. With a login, it opens the cluster's own console and exits.
     #[command(after_help = examples![
         "haltgate console",
         "haltgate console --no-browser --port 7000",
@@ -224,6 +251,7 @@ pub enum Command {
     #[command(after_help = examples![
         "haltgate proxy",
         "haltgate proxy --config proxy.toml --listen 0.0.0.0:4000",
+        "haltgate proxy --relay-to https://llm.example.com --api-key-file token",
     ])]
     Proxy(Proxy),
     /// Check the tool calls to a Model Context Protocol (MCP) server.
@@ -382,7 +410,7 @@ pub enum Command {
 /// The help heading of the options in [`RemoteArgs`].
 const CONNECTION_HEADING: &str = "Connection options";
 
-// The options that select a cluster and the client certificate to present to it.
+// The options that select a cluster and the certificate or login to present to it.
 #[derive(Debug, Clone, Args)]
 pub struct RemoteArgs {
     /// Comma-separated gRPC addresses of the nodes.
@@ -391,38 +419,31 @@ pub struct RemoteArgs {
     pub endpoints: Vec<String>,
     /// CA certificates for verifying the nodes (PEM).
     #[arg(long, env = "HALTGATE_CA", value_name = "FILE", help_heading = CONNECTION_HEADING)]
-    pub ca: PathBuf,
+    #[arg(required_unless_present = "login")]
+    pub ca: Option<PathBuf>,
     /// Your client certificate (PEM).
     #[arg(long, env = "HALTGATE_CERT", value_name = "FILE", help_heading = CONNECTION_HEADING)]
-    pub cert: PathBuf,
+    #[arg(required_unless_present = "login")]
+    pub cert: Option<PathBuf>,
     /// Private key of your client certificate (PEM).
     #[arg(long, env = "HALTGATE_KEY", value_name = "FILE", help_heading = CONNECTION_HEADING)]
-    pub key: PathBuf,
+    #[arg(required_unless_present = "login")]
+    pub key: Option<PathBuf>,
+    /// URL of the saved login to use instead of a certificate.
+    #[arg(long, hide = true, value_parser = parse_login)]
+    pub login: Option<Arc<SavedLogin>>,
     /// Timeout for each request, such as `10s` or `250ms`.
     #[arg(long, value_name = "DURATION", help_heading = CONNECTION_HEADING)]
     #[arg(default_value = "10s", value_parser = parse_duration)]
     pub timeout: Duration,
 }
 
-/// The value of the credential options if [`credentials_optional_with`] has made them optional.
-const NO_CREDENTIAL: &str = "-";
-
 /// Returns a function for `mut_args` that makes the credentials in [`RemoteArgs`] optional if `flag`
 /// is given. The command must not connect with them in that case.
 fn credentials_optional_with(flag: &'static str) -> impl Fn(clap::Arg) -> clap::Arg {
     move |argument| match argument.get_id().as_str() {
-        "ca" | "cert" | "key" => argument
-            .required(false)
-            .required_unless_present(flag)
-            .default_value_if(flag, "true", NO_CREDENTIAL),
+        "ca" | "cert" | "key" => argument.required_unless_present(flag),
         _ => argument,
-    }
-}
-
-impl RemoteArgs {
-    /// Returns whether an option, a variable or a context has supplied a client certificate.
-    pub fn has_certificate(&self) -> bool {
-        self.cert.as_os_str() != NO_CREDENTIAL
     }
 }
 

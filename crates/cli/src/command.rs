@@ -14,6 +14,7 @@ mod hook;
 mod kill_switch;
 mod kubernetes;
 mod local;
+mod login;
 mod mcp;
 mod policy;
 mod prices;
@@ -43,6 +44,9 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Dev(args) if args.no_start => local::local_cluster::run(&args, output),
         Command::Dev(args) => Box::pin(local::dev_node::run(args, context::selected(), output)).await,
         Command::Context(command) => context::run(command, output),
+        Command::Login(args) => Box::pin(login::login(args, output)).await,
+        Command::Logout { url } => Box::pin(login::logout(url, output)).await,
+        Command::Whoami(remote) => Box::pin(login::whoami(&remote, output)).await,
         Command::Call(args) => Box::pin(call::run(*args, output)).await,
         Command::Session(command) => Box::pin(session::run(command, output)).await,
         Command::Resume(args) => Box::pin(resume::run(args, output)).await,

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote, RemoteOptions};
+use haltgate_client::remote::{
+    APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Authentication, Remote, RemoteOptions,
+};
 use haltgate_client::{Client, Credentials};
 use haltgate_decision::{NanoUsd, OrganizationId};
 use haltgate_local_node::local_node;
@@ -12,65 +14,126 @@ use haltgate_state_machine::Owner;
 use crate::args::{OwnerArgs, RemoteArgs};
 use crate::error::CliError;
 
+/// The role that every signed-in user has.
+const MEMBER: &str = "member";
+
 impl RemoteArgs {
     /// Creates a connection pool for all nodes in `--endpoints`.
     pub fn connect(&self) -> Result<Remote, CliError> {
-        Ok(self.options().connect()?)
+        Ok(self.options()?.connect()?)
     }
 
     /// Like [`Self::connect`], but with [`Self::approver_credentials`].
     pub fn connect_as_approver(&self) -> Result<Remote, CliError> {
-        let options = RemoteOptions {
-            credentials: self.approver_credentials(),
-            ..self.options()
-        };
+        let mut options = self.options()?;
+        if let Authentication::Certificate(credentials) = &mut options.authentication {
+            *credentials = self.approver_credentials()?;
+        }
         Ok(options.connect()?)
     }
 
     /// Like [`Self::credentials`], but an approver's certificate in the environment replaces the one
     /// in `HALTGATE_CERT`. It does not replace another certificate that was given with `--cert`.
     /// The admin of the local node is always its approver too.
-    pub fn approver_credentials(&self) -> Credentials {
-        if let Some(approver) = local_node::approver_for(&self.cert) {
-            return approver;
+    pub fn approver_credentials(&self) -> Result<Credentials, CliError> {
+        let mut credentials = self.credentials()?;
+        if let Some(approver) = local_node::approver_for(&credentials.cert) {
+            return Ok(approver);
         }
         let path = |name| std::env::var_os(name).map(PathBuf::from);
-        let mut credentials = self.credentials();
-        if path("HALTGATE_CERT").as_ref() == Some(&self.cert)
+        if path("HALTGATE_CERT") == self.cert
             && let (Some(cert), Some(key)) = (path(APPROVER_CERT_VARIABLE), path(APPROVER_KEY_VARIABLE))
         {
             (credentials.cert, credentials.key) = (cert, key);
         }
-        credentials
+        Ok(credentials)
     }
 
     /// Creates a client for the RPCs that an agent makes.
     pub fn agent_client(&self) -> Result<Client, CliError> {
-        Ok(Client::open(&self.endpoints, &self.credentials())?.timeout(self.timeout))
+        let client = match &self.login {
+            Some(login) => login.agent_client()?,
+            None => Client::open(&self.endpoints, &self.credentials()?)?,
+        };
+        Ok(client.timeout(self.timeout))
     }
 
     /// Returns the endpoints, credentials and timeout.
-    pub fn options(&self) -> RemoteOptions {
-        RemoteOptions {
+    pub fn options(&self) -> Result<RemoteOptions, CliError> {
+        let authentication = match self.login.clone() {
+            Some(login) => Authentication::Login {
+                ca: login.ca.clone(),
+                tokens: login,
+            },
+            None => Authentication::Certificate(self.credentials()?),
+        };
+        Ok(RemoteOptions {
             endpoints: self.endpoints.clone(),
-            credentials: self.credentials(),
+            authentication,
             timeout: self.timeout,
-        }
+        })
+    }
+
+    /// Returns the identity that determines a command's defaults. For a login with several roles,
+    /// one that can make changes comes first, and then a cluster-wide one.
+    pub fn identity(&self) -> Option<String> {
+        let Some(login) = &self.login else {
+            return Some(self.credentials().ok()?.name().ok()?.1);
+        };
+        let rank = |identity: &&String| {
+            let role = role(identity);
+            (
+                matches!(role, "admin" | "operator"),
+                identity.starts_with("cluster/"),
+                role != MEMBER,
+            )
+        };
+        login.identities.iter().max_by_key(rank).cloned()
     }
 
     /// Returns the user's organization, or `None` for a cluster-wide role.
     pub fn own_organization(&self) -> Option<OrganizationId> {
-        let (_, user) = self.credentials().name().ok()?;
-        Identity::parse_user(&user).ok()?.organization().cloned()
-    }
-
-    pub fn credentials(&self) -> Credentials {
-        Credentials {
-            ca: self.ca.clone(),
-            cert: self.cert.clone(),
-            key: self.key.clone(),
+        let identity = self.identity()?;
+        match &self.login {
+            Some(login) if identity.starts_with("org/") => OrganizationId::parse(&login.organization).ok(),
+            Some(_) | None => Identity::parse_user(&identity).ok()?.organization().cloned(),
         }
     }
+
+    /// Returns whether the user has signed in, but has no role.
+    pub fn is_only_member(&self) -> bool {
+        self.login.is_some() && self.identity().is_some_and(|identity| role(&identity) == MEMBER)
+    }
+
+    /// Returns whether the user acts as the admin of the local node.
+    pub fn is_local_admin(&self) -> bool {
+        self.login.is_none() && self.cert.as_deref().is_some_and(local_node::is_admin_certificate)
+    }
+
+    /// Returns whether an option, a variable or a context has supplied a certificate or a login.
+    pub const fn has_credentials(&self) -> bool {
+        self.cert.is_some() || self.login.is_some()
+    }
+
+    /// Returns the user's certificate, and fails for a login.
+    pub fn credentials(&self) -> Result<Credentials, CliError> {
+        if self.login.is_some() {
+            return Err(
+                CliError::usage("this command needs a client certificate, and cannot use a login").with_hint(
+                    "pass --endpoints, --ca, --cert and --key, or choose another context with --context",
+                ),
+            );
+        }
+        match (self.ca.clone(), self.cert.clone(), self.key.clone()) {
+            (Some(ca), Some(cert), Some(key)) => Ok(Credentials { ca, cert, key }),
+            _ => Err(no_certificate()),
+        }
+    }
+}
+
+/// Returns the role in `org/ORG/ROLE/NAME` or `cluster/ROLE/NAME`.
+fn role(identity: &str) -> &str {
+    identity.rsplit('/').nth(1).unwrap_or_default()
 }
 
 impl OwnerArgs {
@@ -87,7 +150,7 @@ impl OwnerArgs {
 /// Returns the error for a command whose connection options are all missing.
 pub fn no_certificate() -> CliError {
     CliError::usage("no client certificate was given")
-        .with_hint("pass --ca, --cert and --key, start a node with `haltgate dev`, or add `--context local`")
+        .with_hint("run `haltgate login URL`, pass --ca, --cert and --key, start a node with `haltgate dev`, or add `--context local`")
 }
 
 /// Parses a positive amount of US dollars, and returns it in nano-USD for use in a request.

@@ -111,6 +111,7 @@ from_diagnostic! {
     haltgate_local_node::agent_connection::ConnectionError,
     haltgate_local_node::loopback_console::ConsoleError,
     haltgate_local_node::pki::PkiError,
+    haltgate_local_node::saved_login::LoginError,
     haltgate_sidecar::SidecarError,
     haltgate_terminal::FileError,
     haltgate_terminal::input_file::StdinError,

@@ -130,6 +130,7 @@ fn report_usage(mut error: clap::Error, arguments: &[OsString]) -> ExitCode {
             "you can set HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY instead; if no cluster is \
              configured, this command uses a running `haltgate dev` or the local node",
         );
+        output::hint("to use your company account instead, run `haltgate login URL`");
         output::hint("to save these options, use `haltgate context set` and `haltgate context use`");
         if error.to_string().contains(" kill engage ") {
             output::hint(

@@ -13,9 +13,9 @@ use haltgate_session::{Registration, attempt_token, call_id, request_id};
 use haltgate_wire::agent::VERDICT_AGE_MAX;
 use haltgate_wire::proto::shackle::v1 as sp;
 use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
-use tonic::metadata::AsciiMetadataValue;
 use tonic::{Response, Status, Streaming};
 
+use crate::bearer_token::{Bearer, TokenFile, TokenSource};
 use crate::connection_pool::Pool;
 use crate::retry::RetryPolicy;
 use crate::session_watch::SessionWatch;
@@ -41,8 +41,7 @@ const RPC_TIMEOUT_FACTOR: u32 = 10;
 #[derive(Debug, Clone)]
 pub struct Client {
     pool: Arc<Pool>,
-    /// The header that carries the API key. It is marked as sensitive, so `Debug` omits it.
-    authorization: Option<AsciiMetadataValue>,
+    authorization: Option<Bearer>,
     /// The timeout of the RPCs that a tool call waits for.
     deadline: Duration,
     /// The timeout of all other RPCs.
@@ -78,6 +77,7 @@ impl Client {
     /// Creates a client without a certificate for the nodes at these `https://HOST:PORT` or
     /// `unix:///PATH` URLs. It connects on first use, and needs a key from [`Client::with_api_key`].
     /// `ca` is the PEM file that the nodes' certificates must chain to. It is read only for HTTPS.
+    /// An empty path selects the system's CA certificates.
     ///
     /// # Errors
     /// Fails if the CA file is unreadable or malformed, or if the URLs are missing or invalid.
@@ -111,15 +111,30 @@ impl Client {
 
     /// Returns a client that sends `key` with each request, and shares this client's connections.
     /// Its requests fail with `UNAUTHENTICATED` if the key is not valid, or if this client was
-    /// created with a certificate.
+    /// created with a certificate. The key can also be a JWT from a trusted issuer.
     #[must_use]
     pub fn with_api_key(&self, key: &str) -> Self {
-        // A key that is not a valid header value is replaced by one that the node rejects.
-        let value = format!("Bearer {key}").parse();
-        let mut value = value.unwrap_or_else(|_| AsciiMetadataValue::from_static("Bearer malformed"));
-        value.set_sensitive(true);
+        self.with_bearer(Bearer::fixed(key))
+    }
+
+    /// Like [`Client::with_api_key`], but reads the key or JWT from a [`TokenFile`]. Sessions and
+    /// their event streams continue when the file changes.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or does not contain exactly one token.
+    pub fn with_api_key_file(&self, path: &Path) -> Result<Self, OpenError> {
+        Ok(self.with_token_source(Arc::new(TokenFile::open(path)?)))
+    }
+
+    /// Like [`Client::with_api_key`], but asks `source` for the token of each request.
+    #[must_use]
+    pub fn with_token_source(&self, source: Arc<dyn TokenSource>) -> Self {
+        self.with_bearer(Bearer::Changing(source))
+    }
+
+    fn with_bearer(&self, bearer: Bearer) -> Self {
         Self {
-            authorization: Some(value),
+            authorization: Some(bearer),
             watch: Arc::default(),
             ..self.clone()
         }

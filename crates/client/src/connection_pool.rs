@@ -32,6 +32,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
+use crate::bearer_token::Bearer;
 use crate::leader_search::{SearchSchedule, find_leader};
 use crate::multiplex::Streams;
 use crate::retry::{RetryPolicy, jitter, random};
@@ -65,8 +66,8 @@ const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for establishing a connection, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The value of the `authorization` header, if the request has an API key.
-pub(crate) type Authorization<'a> = Option<&'a AsciiMetadataValue>;
+/// The API key or token of a request, if it has one.
+pub(crate) type Authorization<'a> = Option<&'a Bearer>;
 
 /// The signing time and signature of an admin command.
 type CommandSignature = (Timestamp, Vec<u8>);
@@ -85,6 +86,8 @@ pub struct Pool {
     has_stop_command: Arc<AtomicBool>,
     connections: Mutex<Connections>,
     pub(crate) unanswered: Arc<UnansweredCalls>,
+    /// The login token that all requests carry, if the pool belongs to a login.
+    pub(crate) login: Option<Bearer>,
 }
 
 /// The connections that were created for one version of the certificate files.
@@ -244,6 +247,7 @@ impl Pool {
             preferred: Arc::default(),
             leader_search: Mutex::default(),
             unanswered: Arc::default(),
+            login: None,
         })
     }
 
@@ -261,6 +265,7 @@ impl Pool {
             preferred: Arc::new(AtomicUsize::new(self.preferred.load(Ordering::Relaxed))),
             leader_search: Mutex::default(),
             unanswered: Arc::clone(&self.unanswered),
+            login: self.login.clone(),
         })
     }
 
@@ -563,6 +568,12 @@ impl Pool {
             ));
         }
         let deadline = Instant::now() + policy.timeout;
+        let bearer = authorization.or(self.login.as_ref());
+        let mut header = match bearer {
+            Some(bearer) => Some(bearer.header(None, deadline).await?),
+            None => None,
+        };
+        let mut renewable = bearer.filter(|bearer| matches!(bearer, Bearer::Changing(_)));
         // A request with a short timeout needs short pauses to get enough attempts.
         let backoff_max = match assigned {
             Some(_) => STOP_BACKOFF_MAX,
@@ -593,7 +604,7 @@ impl Pool {
             let in_flight = invoke(Attempt {
                 connection,
                 unanswered: Arc::clone(&self.unanswered),
-                authorization: authorization.cloned(),
+                authorization: header.clone(),
                 timeout: attempt_timeout,
             });
             let status = match tokio::time::timeout(attempt_timeout, in_flight).await {
@@ -618,11 +629,16 @@ impl Pool {
                 Ok(Err(status)) if status.code() == Code::Unauthenticated && self.try_reconnect(opened) => {
                     continue;
                 }
+                Ok(Err(status)) if status.code() == Code::Unauthenticated && renewable.is_some() => status,
                 Ok(Err(status)) if policy.retries_rate_limits && is_rate_limit(&status) => status,
                 Ok(Err(status)) if is_permanent(&status) => return Err(status),
                 Ok(Err(status)) => status,
                 Err(_elapsed) => Status::unavailable("request timed out"),
             };
+            if let Some(bearer) = renewable.take_if(|_| status.code() == Code::Unauthenticated) {
+                header = Some(bearer.header(header.as_ref(), deadline).await?);
+                continue;
+            }
             failures += 1;
             let is_rate_limited = is_rate_limit(&status);
             if !is_rate_limited {

@@ -68,6 +68,7 @@
 
 #![deny(missing_docs)]
 
+mod bearer_token;
 mod client;
 mod connection_pool;
 mod leader_search;
@@ -82,6 +83,7 @@ mod transport;
 mod unanswered;
 mod watch_streams;
 
+pub use bearer_token::{TokenFile, TokenSource};
 pub use client::{Client, Settlement};
 pub use connection_pool::Pool;
 pub use haltgate_decision::NanoUsd;

@@ -1,15 +1,22 @@
 //! The connection through which tools administer a cluster, with helpers for lists and streams.
 
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_audit::PublicKey;
 use haltgate_wire::ValidationError;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::audit::v1::AuditListKeysRequest;
+use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_wire::proto::haltgate::audit::v1::{
+    AuditListKeysRequest, AuditStreamRequest, AuditStreamResponse,
+};
 use haltgate_wire::proto::shackle::v1::SessionState;
 use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
 use tonic::{Code, Status, Streaming};
 
+use crate::bearer_token::{Bearer, TokenSource};
+use crate::transport::Transport;
 use crate::{Credentials, OpenError, Pool, error_detail, request_id};
 
 /// The timeout of an agent program's request. It is long enough for a leader election or a
@@ -28,13 +35,27 @@ pub const PROXY_CERT_VARIABLE: &str = "HALTGATE_PROXY_CERT";
 /// The variable with the key of the LLM proxy's certificate.
 pub const PROXY_KEY_VARIABLE: &str = "HALTGATE_PROXY_KEY";
 
-/// How to reach a cluster with a client certificate.
+/// The way in which a user authenticates.
+#[derive(Debug)]
+pub enum Authentication {
+    /// A client certificate, for the gRPC port.
+    Certificate(Credentials),
+    /// A login, for the HTTPS port. It cannot sign commands.
+    Login {
+        /// The CA certificates for verifying the nodes, or `None` for those of the system.
+        ca: Option<PathBuf>,
+        /// The source of the login token.
+        tokens: Arc<dyn TokenSource>,
+    },
+}
+
+/// How to reach a cluster as a user.
 #[derive(Debug)]
 pub struct RemoteOptions {
-    /// The gRPC addresses of the nodes.
+    /// The gRPC addresses of the nodes, or their HTTPS URLs for a login.
     pub endpoints: Vec<String>,
-    /// The CA file and the client's certificate and key.
-    pub credentials: Credentials,
+    /// The user's certificate or login.
+    pub authentication: Authentication,
     /// The time limit for each request, including its retries.
     pub timeout: Duration,
 }
@@ -42,12 +63,27 @@ pub struct RemoteOptions {
 impl RemoteOptions {
     /// Creates a connection pool for all nodes.
     pub fn connect(&self) -> Result<Remote, OpenError> {
-        Remote::new(&self.endpoints, &self.credentials, self.timeout)
+        self.open(&self.endpoints)
     }
 
     /// Creates a connection pool for a single node.
     pub fn connect_to(&self, endpoint: &str) -> Result<Remote, OpenError> {
-        Remote::new(&[endpoint.to_owned()], &self.credentials, self.timeout)
+        self.open(&[endpoint.to_owned()])
+    }
+
+    fn open(&self, endpoints: &[String]) -> Result<Remote, OpenError> {
+        match &self.authentication {
+            Authentication::Certificate(credentials) => Remote::new(endpoints, credentials, self.timeout),
+            Authentication::Login { ca, tokens } => {
+                let ca = ca.clone().unwrap_or_default();
+                let mut pool = Pool::new(endpoints, Transport::ApiKey { ca })?;
+                pool.login = Some(Bearer::Changing(Arc::clone(tokens)));
+                Ok(Remote {
+                    pool,
+                    timeout: self.timeout,
+                })
+            }
+        }
     }
 }
 
@@ -131,6 +167,60 @@ impl Remote {
         message: M,
     ) -> Result<Streaming<M::Reply>, RequestError> {
         Ok(self.pool.subscribe(&message, self.timeout).await?)
+    }
+
+    /// Returns whether a stream may have failed only because its login token expired. Opening it
+    /// again then refreshes the login, or reports why that is impossible.
+    pub fn can_resume(&self, status: &Status) -> bool {
+        self.pool.login.is_some() && status.code() == Code::Unauthenticated
+    }
+
+    /// Opens a stream of the audit log.
+    pub async fn audit_stream(&self, request: AuditStreamRequest) -> Result<AuditStream<'_>, RequestError> {
+        Ok(AuditStream {
+            remote: self,
+            items: self.subscribe(request).await?,
+            request,
+            position: (0, false),
+        })
+    }
+}
+
+/// A stream of the audit log that continues when a login token expires.
+#[derive(Debug)]
+pub struct AuditStream<'a> {
+    remote: &'a Remote,
+    request: AuditStreamRequest,
+    items: Streaming<AuditStreamResponse>,
+    /// The sequence number of the last entry that was returned, and whether a seal has followed it.
+    position: (u64, bool),
+}
+
+impl AuditStream<'_> {
+    /// Returns the next entry or seal, or `None` at the end.
+    pub async fn message(&mut self) -> Result<Option<AuditStreamResponse>, Status> {
+        let (mut is_resumed, (last, is_sealed)) = (false, self.position);
+        loop {
+            let message = match self.items.message().await {
+                Err(status) if self.remote.can_resume(&status) => {
+                    // The new stream repeats the last entry, because its seal may be missing.
+                    self.request.from_sequence = self.request.from_sequence.max(last);
+                    let Remote { pool, timeout } = self.remote;
+                    self.items = Box::pin(pool.subscribe(&self.request, *timeout)).await?;
+                    is_resumed = true;
+                    continue;
+                }
+                result => result?,
+            };
+            match message.as_ref().and_then(|message| message.item.as_ref()) {
+                Some(Item::Entry(entry)) if is_resumed && entry.sequence == last => continue,
+                Some(Item::Seal(_)) if is_resumed && is_sealed => continue,
+                Some(Item::Entry(entry)) => self.position = (entry.sequence, false),
+                Some(Item::Seal(_)) => self.position = (last, true),
+                None => {}
+            }
+            return Ok(message);
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
 use futures::StreamExt as _;
@@ -135,12 +135,21 @@ impl Credentials {
 }
 
 /// Builds a TLS configuration without a client certificate. It verifies the server's host name, as
-/// any HTTPS client does.
+/// any HTTPS client does. An empty `ca` selects the system's CA certificates.
 pub(crate) fn without_certificate(ca: &Path) -> Result<ClientConfig, OpenError> {
+    static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        Arc::new(roots)
+    });
+    let roots = match ca.as_os_str().is_empty() {
+        true => Arc::clone(&SYSTEM_ROOTS),
+        false => Arc::new(roots(ca)?),
+    };
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_protocol_versions(&[&version::TLS13])
         .map_err(|error| malformed(ca, error))?;
-    Ok(builder.with_root_certificates(roots(ca)?).with_no_client_auth())
+    Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
 /// Connects to `host:port` and negotiates HTTP/2.
@@ -297,14 +306,14 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, OpenError> 
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, OpenError> {
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, OpenError> {
     std::fs::read(path).map_err(|source| OpenError::File {
         path: path.to_owned(),
         source,
     })
 }
 
-fn malformed(path: &Path, reason: impl fmt::Display) -> OpenError {
+pub(crate) fn malformed(path: &Path, reason: impl fmt::Display) -> OpenError {
     OpenError::Malformed {
         path: path.to_owned(),
         reason: reason.to_string(),

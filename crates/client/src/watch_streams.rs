@@ -51,7 +51,7 @@ impl Client {
     }
 
     /// Reads one stream until it delivers a final status. Returns `None` if the stream ends or
-    /// fails first. The caller then reconnects, possibly with a renewed certificate, and any
+    /// fails first. The caller then reconnects, possibly with a renewed credential, and any
     /// permanent error is reported at that point.
     async fn read_approval_stream(
         &self,
@@ -86,9 +86,10 @@ pub(crate) async fn run_watch_loop(client: Client) {
             return;
         };
         // A new stream starts with the current state, so it repairs every failure.
-        let has_failed = follow_stream(&client, session_ids).await.is_err();
-        client.watch.sessions.lock().is_connected = false;
-        if has_failed {
+        let result = follow_stream(&client, session_ids).await;
+        let was_connected = std::mem::take(&mut client.watch.sessions.lock().is_connected);
+        // A stream ends when its token expires. A delay would then only make a halt arrive later.
+        if result.is_err_and(|status| !was_connected || status.code() != Code::Unauthenticated) {
             tokio::time::sleep(jitter(RECONNECT_DELAY_MAX)).await;
         }
     }

@@ -1,5 +1,6 @@
 //! The trait that describes how coding agents differ (docs/reference/hooks.md).
 
+mod company;
 mod event;
 mod hook_command;
 mod launch;
@@ -14,6 +15,7 @@ use haltgate_terminal::output;
 use haltgate_wire::ValidationError;
 use serde_json::Value;
 
+pub use self::company::{CentralProxy, ManagedFile, ModelSettings};
 pub use self::event::{AgentFields, McpContext, member};
 pub use self::hook_command::{
     ApprovalPrompt, CHECK_TIMEOUT, ENV_PROGRAM, FAIL_CLOSED_SUFFIX, HookCommand, HookOrigin,
@@ -103,6 +105,19 @@ pub trait CodingAgent: Sync {
     fn needs_trusted_folder(&self, _level: Level) -> bool {
         false
     }
+
+    /// Returns the settings at `level` that send model calls to `proxy`. Returns `None` if they
+    /// cannot name a command for the key, because that command also keeps the login refreshed.
+    fn model_settings(&self, _proxy: &CentralProxy, _level: Level) -> Option<ModelSettings> {
+        None
+    }
+
+    /// Returns the files that give all users of a machine `hook`, and the model settings `models`.
+    fn managed_files(
+        &self,
+        hook: &HookCommand,
+        models: Option<Value>,
+    ) -> Result<Vec<ManagedFile>, SettingsError>;
 
     // Checking installed hooks.
 

@@ -13,6 +13,14 @@ use haltgate_terminal::output;
 
 /// The variable with the common prefix of a run's base URLs.
 pub const PROXY_URL_VARIABLE: &str = "HALTGATE_PROXY_URL";
+/// The variables without which the clients of each family refuse to send a request.
+const KEY_VARIABLES: [(Family, &str); 4] = [
+    (Family::OpenAi, "OPENAI_API_KEY"),
+    (Family::Anthropic, "ANTHROPIC_API_KEY"),
+    (Family::Gemini, "GEMINI_API_KEY"),
+    (Family::Gemini, "GOOGLE_GENERATIVE_AI_API_KEY"),
+];
+const PLACEHOLDER_KEY: &str = "provided-by-haltgate";
 
 /// Returns the value of an environment variable, or `None` if it is unset or empty.
 pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -23,6 +31,8 @@ pub struct Upstreams {
     list: Vec<Upstream>,
     /// Whether the proxy also meters the requests that go to the providers' own hosts.
     pub intercepts: bool,
+    /// The key variables that the run sets to a placeholder.
+    placeholders: Vec<&'static str>,
 }
 
 /// The way to an upstream through the proxy, whose address is not known yet.
@@ -42,7 +52,29 @@ impl Upstreams {
         Self {
             list: Vec::new(),
             intercepts,
+            placeholders: Vec::new(),
         }
+    }
+
+    /// Returns a placeholder for each missing key whose requests go to the central proxy at
+    /// `central_url`, which has the real keys. A key in a `.env` file is not overridden.
+    pub fn add_placeholder_keys(&mut self, central_url: &str, dir: &Path) -> Vec<(&'static str, String)> {
+        for (family, name) in KEY_VARIABLES {
+            let url = base_url(family, &variable);
+            let is_relayed = url == Upstream::default_url(family) || url.starts_with(central_url);
+            if is_relayed && !self.has_key(name) && find_in_env_file(name, dir).is_none() {
+                self.placeholders.push(name);
+            }
+        }
+        self.placeholders
+            .iter()
+            .map(|name| (*name, PLACEHOLDER_KEY.to_owned()))
+            .collect()
+    }
+
+    /// Returns whether the command will have a value for the key variable `name`.
+    pub fn has_key(&self, name: &str) -> bool {
+        self.placeholders.contains(&name) || variable(name).is_some()
     }
 
     /// Adds the upstream for a client whose base URL is `url`.

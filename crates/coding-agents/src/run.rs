@@ -36,7 +36,7 @@ use haltgate_decision::NanoUsd;
 use haltgate_local_node::agent_connection::{
     AgentConnection, Announcement, EnclosingRun, RunRecord, is_agent, variable,
 };
-use haltgate_proxy::{Proxy, SingleRun, Totals, TotalsHandle};
+use haltgate_proxy::{Proxy, Relay, SingleRun, Totals, TotalsHandle};
 use haltgate_terminal::output;
 use haltgate_wire::proto::shackle::v1 as sp;
 use tempfile::TempDir;
@@ -71,6 +71,8 @@ pub struct Options {
     /// The name of the run. The default is a new name that starts with the command and the
     /// directory.
     pub name: Option<String>,
+    /// Whether to use the local node, even if there is a login or a configured cluster.
+    pub local: bool,
     /// Whether to only meter model calls, without adding hooks or checking tool calls.
     pub no_tool_checks: bool,
     /// Whether to act as the command's HTTPS proxy, and meter its requests to the providers' hosts.
@@ -101,7 +103,10 @@ pub async fn run(options: Options) -> Result<(), RunError> {
         .budget_usd
         .map(|usd| haltgate_wire::money::dollars("budget_usd", usd));
     let budget = budget.transpose().map_err(RunError::Budget)?;
-    let mut connection = AgentConnection::open_for_run().await?;
+    let mut connection = match options.local {
+        true => AgentConnection::connect(None, None).await?,
+        false => AgentConnection::open_for_run().await?,
+    };
     let (client, is_local) = (connection.client.clone(), connection.is_local());
     let dir = std::env::current_dir().unwrap_or_default();
     let registration = sp::RegisterRequest {
@@ -117,6 +122,8 @@ pub async fn run(options: Options) -> Result<(), RunError> {
     };
 
     let mut upstreams = Upstreams::new(options.intercepts);
+    let (central_url, relay) = central_proxy(&connection)?.unzip();
+    let placeholders = central_url.map(|url| upstreams.add_placeholder_keys(&url, &dir));
     let mut redirects = base_urls::redirects(&mut upstreams, &dir);
     redirects.extend(agents::all().filter_map(|agent| agent.base_url_variable(&mut upstreams)));
     let LaunchPlan { mut agent, others } = LaunchPlan::prepare(&options.command, &mut upstreams)?;
@@ -150,12 +157,14 @@ pub async fn run(options: Options) -> Result<(), RunError> {
             .map(|record| single_evaluation::delegation(record, dir.clone())),
         intercepts: options.intercepts,
         fixed_prices: options.fixed_prices,
+        relay,
     };
     let proxy = Proxy::bind(config, client.clone(), Some(single_run)).await;
     let proxy = proxy.map_err(RunError::Proxy)?;
 
     let mut words = options.command;
     let mut variables = Vec::from_iter(redirects.iter().map(|redirect| redirect.resolve(&proxy)));
+    variables.extend(placeholders.into_iter().flatten());
     if options.intercepts {
         network::warn_about_replaced_node_options(&program_name(&words), &dir);
     }
@@ -187,21 +196,21 @@ pub async fn run(options: Options) -> Result<(), RunError> {
     drop((stop, files, record));
     let finish = async {
         let _ = serving.await;
-        end_session(&client, registration).await;
+        end_session(&client, registration, totals.get().relayed > 0).await
     };
     let interrupted = async {
         signals.next().await;
         tokio::time::sleep(REPORT_GRACE_PERIOD).await;
     };
-    tokio::select! {
-        () = finish => {}
-        () = interrupted => {}
-    }
+    let session_spend = tokio::select! {
+        spent = finish => spent,
+        () = interrupted => None,
+    };
     match result {
         Ok(status) => {
             let totals = with_hook_denials(totals.get(), announcements);
             warnings.about_connections(&totals);
-            summary::print(&totals, budget, &session.session_id, is_local);
+            summary::print(&totals, session_spend, budget, &session.session_id, is_local);
             match status {
                 None => Err(RunError::EndedAtBudget),
                 Some(status) if status.signal().is_none() && budget_stop::has_stopped_work(&totals) => {
@@ -216,6 +225,19 @@ pub async fn run(options: Options) -> Result<(), RunError> {
             child::exit_not_started(kind)
         }
     }
+}
+
+/// Returns the URL of the proxy that the connection's login names, and a relay to it. A nested run
+/// has none, because its requests must pass through the outer run.
+fn central_proxy(connection: &AgentConnection) -> Result<Option<(String, Relay)>, RunError> {
+    if variable(base_urls::PROXY_URL_VARIABLE).is_none()
+        && let Some(login) = connection.login()?
+        && let Some(url) = &login.proxy_url
+    {
+        let relay = Relay::new(url, login.ca.as_deref(), login.agent_key_source());
+        return Ok(Some((url.clone(), relay.map_err(RunError::Proxy)?)));
+    }
+    Ok(None)
 }
 
 /// Prints warnings as their causes occur. Returns if a non-interactive command keeps
@@ -320,14 +342,23 @@ fn program_name(words: &[OsString]) -> String {
         .collect()
 }
 
-/// Ends the run's latest session. If that fails, the session expires later.
-async fn end_session(client: &Client, registration: sp::RegisterRequest) {
+/// Ends the run's latest session. If that fails, the session expires later. With `reads_spend`, it
+/// returns the spend of the session, which includes the charges of a central proxy.
+async fn end_session(
+    client: &Client,
+    registration: sp::RegisterRequest,
+    reads_spend: bool,
+) -> Option<NanoUsd> {
     let lookup = sp::RegisterRequest {
         session_key: registration.session_key,
         lookup_only: true,
         ..sp::RegisterRequest::default()
     };
-    if let Ok(session) = client.register_request(lookup).await {
-        let _ = client.end_session(&session.session_id).await;
-    }
+    let session = client.register_request(lookup).await.ok()?.session_id;
+    let state = match reads_spend {
+        true => client.session_state(&session).await.ok(),
+        false => None,
+    };
+    let _ = client.end_session(&session).await;
+    haltgate_wire::money::dollars("budget_spent_usd", state?.budget_spent_usd).ok()
 }

@@ -6,6 +6,7 @@ pub mod json;
 pub mod mcp;
 pub mod options;
 pub mod shell;
+pub mod value_edits;
 
 use std::fmt::Display;
 use std::fs;
@@ -16,6 +17,9 @@ use haltgate_local_node::NodeError;
 use haltgate_local_node::agent_connection::variable;
 use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 use serde_json::Value;
+
+/// Node.js adds the CAs in this variable to its own.
+pub const NODE_CA_VARIABLE: &str = "NODE_EXTRA_CA_CERTS";
 
 /// The owner of a settings file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,5 +1,5 @@
 //! `haltgate setup`: adds Haltgate's hooks to the settings of a coding agent, or removes them.
-//! It also wraps and unwraps the agent's MCP servers.
+//! It also wraps and unwraps the agent's MCP servers, and routes a signed-in user's model calls.
 //!
 //! The command first computes the new text of every file, so that it can show the change, and so
 //! that an invalid file stops it before it has changed anything.
@@ -9,11 +9,13 @@
 
 mod error;
 mod hook_edits;
+mod managed;
 mod mcp;
 mod mcp_catalog;
 mod mcp_edits;
 mod mcp_launch;
 mod mcp_remote;
+mod model_routing;
 mod originals;
 
 use std::fmt;
@@ -33,10 +35,13 @@ use serde::de::DeserializeOwned;
 use tonic::{Code, Status};
 
 pub use self::error::SetupError;
+pub use self::managed::managed_files;
 use self::mcp::McpPlan;
 pub use self::mcp_catalog::{McpCatalog, pin_file};
 pub use self::mcp_launch::endpoint_from_environment;
 pub use self::mcp_remote::REMOTE_SERVER_VARIABLE;
+use self::model_routing::RoutingPlan;
+pub use crate::agent::ManagedFile;
 use crate::agent::{ApprovalPrompt, HookCommand};
 use crate::agents::SupportedAgent;
 use crate::installed_hooks;
@@ -50,6 +55,8 @@ pub struct Options {
     pub agent: SupportedAgent,
     /// Whether to change the settings of the current project instead of the user's.
     pub project: bool,
+    /// Whether to use the local node, even if there is a login or a configured cluster.
+    pub local: bool,
     /// The file from which the new guard was read, if any. The instructions name it.
     pub guard_file: Option<PathBuf>,
     /// Where approval requests are answered. The default is the earlier choice.
@@ -79,6 +86,7 @@ pub struct Installation {
     command: HookCommand,
     is_local: bool,
     mcp: McpPlan,
+    routing: RoutingPlan,
 }
 
 // The hook's command is left out, because its variables can contain secrets.
@@ -128,16 +136,18 @@ impl Target {
     ) -> Result<Installation, SetupError> {
         let agent = self.options.agent.0;
         let previous = self.previous_command()?;
-        let cluster = Cluster::configured(&self.options.connection)?;
+        let cluster = self.cluster(previous.as_ref())?;
+        let login = cluster.as_ref().map_or(Ok(None), Cluster::login)?;
         let command = self.command(cluster.as_ref(), previous.as_ref())?;
-        let is_local = command.option("--url").is_none() && command.variables.is_empty();
+        let is_local = cluster.is_none() && command.option("--url").is_none() && command.variables.is_empty();
         if guard.is_some() && !is_local {
             return Err(SetupError::GuardNeedsLocalNode);
         }
         if self.options.approvals == Some(ApprovalPrompt::Client) && !is_local {
             return Err(SetupError::PromptNeedsLocalNode);
         }
-        let changes = hook_edits::plan(agent, &self.file, Some(&command))?;
+        let mut changes = hook_edits::plan(agent, &self.file, Some(&command))?;
+        let routing = self.plan_routing(&mut changes, &command, login.as_ref())?;
         let note = guard
             .as_ref()
             .map(|_| format!("This replaces the guard of {AGENT_SCOPE}, which all local agents share."));
@@ -149,6 +159,7 @@ impl Target {
             command,
             is_local,
             mcp: McpPlan::default(),
+            routing,
         })
     }
 
@@ -176,16 +187,25 @@ impl Target {
         };
         self.record_wrapping(&plan.mcp)?;
         let mut removal = hook_edits::plan(self.options.agent.0, &self.file, None)?;
+        self.plan_routing_removal(&mut removal)?;
         self.plan_unwrapping(&mut removal);
         originals::save(&self.private_file, &plan.changes, &removal)?;
+        self.record_routing(&plan.routing)?;
         plan.changes.iter().try_for_each(FileChange::apply)?;
+        if plan.routing.is_empty() {
+            self.forget_routing();
+        }
+        if let Some(warning) = &plan.routing.warning {
+            output::warning(warning);
+        }
         let servers = Box::pin(self.pin_and_catalog_tools(plan)).await?;
-        Ok(servers + &self.instructions(&plan.command, plan.is_local, &guard_text))
+        Ok(servers + &self.instructions(plan, &guard_text))
     }
 
     /// Plans to remove the hooks. This changes nothing.
     pub fn plan_removal(&self) -> Result<Removal, SetupError> {
         let mut changes = hook_edits::plan(self.options.agent.0, &self.file, None)?;
+        self.plan_routing_removal(&mut changes)?;
         for warning in self.plan_unwrapping(&mut changes) {
             output::warning(&warning);
         }
@@ -204,6 +224,7 @@ impl Target {
             // This fails if the directory is no longer empty.
             let _ = std::fs::remove_dir(dir);
         }
+        self.forget_routing();
         originals::forget(&self.private_file);
         let _ = std::fs::remove_file(self.key_file());
         let _ = std::fs::remove_file(self.catalog_file());
@@ -247,6 +268,29 @@ impl Target {
         Ok(previous)
     }
 
+    /// Returns the cluster that the options name, or else that of the hook's login, or else that of
+    /// the most recent login.
+    fn cluster(&self, previous: Option<&HookCommand>) -> Result<Option<Cluster>, SetupError> {
+        if self.options.local {
+            return Ok(None);
+        }
+        let previous_login = previous.and_then(|command| command.option("--login"));
+        Ok(
+            match (Cluster::configured(&self.options.connection)?, previous_login) {
+                (Some(cluster), _) => Some(cluster),
+                (None, Some(url)) => Some(Cluster::Login { url: url.to_owned() }),
+                (None, None) => Cluster::of_current_login()?,
+            },
+        )
+    }
+
+    const fn level(&self) -> Level {
+        match self.options.project {
+            true => Level::Project,
+            false => Level::User,
+        }
+    }
+
     /// Returns the command to install. Options that the user does not specify keep their previous
     /// values, so that running `setup` in a shell without the cluster's variables does not switch
     /// the agent to the local node.
@@ -262,7 +306,8 @@ impl Target {
             },
         );
         let mut command = HookCommand::new(self.options.agent.0, approvals)?;
-        match (cluster, previous) {
+        match (cluster, previous.filter(|_| !self.options.local)) {
+            (Some(Cluster::Login { url }), _) => command.options.extend(["--login".to_owned(), url.clone()]),
             (Some(Cluster::ApiKey { urls, ca, .. }), _) => {
                 command.options.extend(["--url".to_owned(), urls.join(",")]);
                 if !ca.as_os_str().is_empty() {
@@ -345,8 +390,8 @@ impl Target {
     }
 
     /// Describes what is guarded, and how to approve a call, stop the agent and undo the setup.
-    fn instructions(&self, command: &HookCommand, is_local: bool, guard: &str) -> String {
-        let agent = self.options.agent.0;
+    fn instructions(&self, plan: &Installation, guard: &str) -> String {
+        let (agent, command, is_local) = (self.options.agent.0, &plan.command, plan.is_local);
         let (title, haltgate) = (
             agent.title(),
             if is_local {
@@ -373,16 +418,21 @@ impl Target {
             ),
             format!("  Hooks:    {}", self.file.display()),
             format!("  Rules:    {guard}"),
-            format!("  Approve:  {approve}"),
-            format!("  Stop:     {haltgate} kill engage {scope} --reason TEXT"),
-            "  Check:    haltgate status check".to_owned(),
-            format!("  Undo:     haltgate setup {}{option} --undo", agent.name()),
         ];
-        if agent.needs_trusted_folder(if self.options.project {
-            Level::Project
-        } else {
-            Level::User
-        }) {
+        match &plan.routing.description {
+            // A user with a login may have no role, which the other commands need.
+            Some(models) => lines.push(format!("  Models:   {models}")),
+            None => lines.extend([
+                format!("  Approve:  {approve}"),
+                format!("  Stop:     {haltgate} kill engage {scope} --reason TEXT"),
+                "  Check:    haltgate status check".to_owned(),
+            ]),
+        }
+        lines.push(format!(
+            "  Undo:     haltgate setup {}{option} --undo",
+            agent.name()
+        ));
+        if agent.needs_trusted_folder(self.level()) {
             lines.push(format!(
                 "{title} runs these hooks only in folders that you trust."
             ));

@@ -41,7 +41,7 @@ const RECENT_LOGIN_MAX_AGE: Duration = Duration::from_secs(15 * 60);
 pub struct AuthenticatedUser {
     /// The user's identity, such as `org/acme/approver/ada`.
     pub name: String,
-    /// The identity that decides approval requests, if the user has a second certificate for that.
+    /// The identity that decides approval requests, if the user has a separate one for that.
     pub approver_name: Option<String>,
     /// The user's organization, or `None` for a user with cluster-wide scope.
     pub organization: Option<String>,
@@ -52,6 +52,13 @@ pub struct AuthenticatedUser {
     pub login: Login,
     /// The time since the user authenticated. A client certificate authenticates every request.
     pub signed_in_ago: Duration,
+}
+
+impl AuthenticatedUser {
+    /// Returns whether the user is a member without any other role.
+    pub(crate) fn is_only_member(&self) -> bool {
+        self.allowed_rpcs.contains(&Rpc::AccountGet) && !self.allowed_rpcs.contains(&Rpc::SessionsList)
+    }
 }
 
 /// The method by which a console user authenticated.

@@ -44,7 +44,7 @@ pub async fn security_headers(request: Request, next: Next) -> Response {
 
 /// The sections of the sidebar: the title, the path, the icon, and the RPC that a user must be
 /// permitted to call to see the link.
-const SECTIONS: [(&str, &str, &str, Rpc); 10] = [
+const SECTIONS: [(&str, &str, &str, Rpc); 11] = [
     ("Overview", "/console", icons::OVERVIEW, Rpc::UsageGet),
     ("Agents", "/console/agents", icons::AGENT, Rpc::UsageGet),
     ("Sessions", "/console/sessions", icons::SESSION, Rpc::SessionsList),
@@ -60,6 +60,7 @@ const SECTIONS: [(&str, &str, &str, Rpc); 10] = [
     ("Audit", "/console/audit", icons::AUDIT, Rpc::AuditSearch),
     ("Cluster", "/console/cluster", icons::CLUSTER, Rpc::ClusterMembers),
     ("API keys", "/console/keys", icons::KEY, Rpc::CredentialsList),
+    ("My account", "/console/account", icons::ACCOUNT, Rpc::AccountGet),
 ];
 
 /// A banner that reports the result of an action or an error in loading the page.
@@ -197,14 +198,18 @@ impl PageContext {
                 // On a phone, the sidebar is a popover, which needs no script.
                 button.menu type="button" popovertarget="sidebar" aria-label="Menu" { (icon(icons::MENU)) }
                 (brand())
-                form.find role="search" aria-label="Sessions by name" action="/console/search" {
-                    (icon(icons::SEARCH))
-                    input type="search" name="q" id="find" aria-label="Find a session or an agent"
-                        placeholder="Find a session or an agent" autocomplete="off" required;
+                @if !self.user.is_only_member() {
+                    form.find role="search" aria-label="Sessions by name" action="/console/search" {
+                        (icon(icons::SEARCH))
+                        input type="search" name="q" id="find" aria-label="Find a session or an agent"
+                            placeholder="Find a session or an agent" autocomplete="off" required;
+                    }
                 }
                 @if is_live { span id="live" data-state="off" { "Reload to update" } }
-                a.button.danger href="/console/stop" aria-current=[(title == STOP_TITLE).then_some("page")] {
-                    (icon(icons::STOP)) (STOP_TITLE)
+                @if !self.user.is_only_member() {
+                    a.button.danger href="/console/stop" aria-current=[(title == STOP_TITLE).then_some("page")] {
+                        (icon(icons::STOP)) (STOP_TITLE)
+                    }
                 }
                 p.visually-hidden id="announcer" role="status" {}
             }

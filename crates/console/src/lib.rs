@@ -37,8 +37,8 @@ pub use pages::sign_in::{
 };
 
 use crate::pages::{
-    agents, answers, api_keys, approval_detail, approvals, audit, audit_entry, budget_detail, budgets,
-    cluster,
+    account, agents, answers, api_keys, approval_detail, approvals, audit, audit_entry, budget_detail,
+    budgets, cluster,
 };
 use crate::pages::{
     guard_editor, guards, kill_switch, open_calls, overview, session_detail, sessions, sign_in, spend,
@@ -66,6 +66,7 @@ pub fn router(client: RpcClient) -> Router {
     let script = include_str!("../assets/script.js");
     Router::new()
         .route("/console", get(overview::show))
+        .route(account::PATH, get(account::show).post(account::submit))
         .route("/console/search", get(sessions::find))
         .route("/console/agents", get(agents::list))
         .route("/console/agents/{organization}/{agent}", get(agents::show))
@@ -99,6 +100,7 @@ pub fn router(client: RpcClient) -> Router {
         .route("/console/keys", get(api_keys::list).post(api_keys::submit))
         .route("/console/{*unknown}", get(sign_in::not_found))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
+        .layer(from_fn(account::redirect_members))
         .layer(from_fn(auth::csrf_layer))
         // A layer applies only to the routes above it, so the assets have no CSRF middleware.
         .route(STYLE, asset("text/css; charset=utf-8", style))

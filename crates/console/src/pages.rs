@@ -3,6 +3,7 @@
 //! A GET handler calls RPCs and renders the result. A POST handler performs the action and then
 //! renders the same page with a notice.
 
+pub(crate) mod account;
 pub(crate) mod agents;
 pub(crate) mod answers;
 pub(crate) mod api_keys;

@@ -5,7 +5,7 @@ mod catalog;
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use haltgate_client::remote::{Remote, RemoteOptions, RequestError};
+use haltgate_client::remote::{Authentication, Remote, RemoteOptions, RequestError};
 use haltgate_coding_agents::quote;
 use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
@@ -30,12 +30,16 @@ const AUDIT_PAGES_MAX: usize = 100;
 /// `api_key` is the key that this machine is configured with, if any.
 pub async fn check_cluster(cluster: &RemoteOptions, api_key: Option<&str>) -> Vec<Problem> {
     let mut problems = health::all_problems(cluster).await.unwrap_or_else(|error| {
+        let Authentication::Certificate(credentials) = &cluster.authentication else {
+            let problem = format!("cannot query the cluster with this login: {error}");
+            return vec![Problem::new(problem, "check your roles with `haltgate whoami`")];
+        };
         vec![Problem::new(
             format!("cannot query the cluster with this certificate: {error}"),
             format!(
                 "check its identity with `haltgate access pki inspect {}`, or issue an admin certificate with \
                  `haltgate access pki issue cluster/admin/NAME --dir DIR --name NAME`",
-                quote(&cluster.credentials.cert.to_string_lossy())
+                quote(&credentials.cert.to_string_lossy())
             ),
         )]
     });

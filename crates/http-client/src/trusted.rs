@@ -32,6 +32,22 @@ pub fn trusted_client(url: &Url, ca: Option<&Path>) -> Result<Client, BuildError
         None if url.scheme() != "https" => RootCertStore::empty(),
         _ => load_roots(ca)?,
     };
+    client_with_roots(url, roots)
+}
+
+/// Does the same as [`trusted_client`], but trusts the CAs in `ca` in addition to the system's.
+///
+/// # Errors
+/// Fails if the CA file is unreadable or has no certificates.
+pub fn client_with_extra_ca(url: &Url, ca: Option<&Path>) -> Result<Client, BuildError> {
+    let mut roots = load_roots(None)?;
+    if ca.is_some() {
+        roots.roots.extend(load_roots(ca)?.roots);
+    }
+    client_with_roots(url, roots)
+}
+
+fn client_with_roots(url: &Url, roots: RootCertStore) -> Result<Client, BuildError> {
     let mut builder = client_builder(roots)?
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)

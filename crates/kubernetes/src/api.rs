@@ -125,8 +125,7 @@ impl Api {
             "{}{group}/namespaces/{}/{resource}/{name}",
             self.origin, self.namespace
         );
-        // The kubelet rotates the token, so it is read for every request.
-        let token = input_file::read_text(&Path::new(SERVICE_ACCOUNT_DIR).join("token"))?;
+        let token = own_token()?;
         let mut request = self.http.request(method.clone(), url.trim_end_matches('/'));
         request = request.bearer_auth(token.trim()).timeout(REQUEST_TIMEOUT);
         if let Some(body) = body {
@@ -150,6 +149,13 @@ impl Api {
             Err(failed(format!("{status}: {}", text(&body, "/message"))))
         }
     }
+}
+
+/// Reads the token of the pod's service account. The kubelet rotates it, so it must not be cached.
+pub fn own_token() -> Result<String, KubernetesError> {
+    Ok(input_file::read_text(
+        &Path::new(SERVICE_ACCOUNT_DIR).join("token"),
+    )?)
 }
 
 /// Returns the string at a JSON pointer. Kubernetes omits empty strings.

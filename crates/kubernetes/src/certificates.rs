@@ -80,7 +80,8 @@ fn check_config(path: &Path, has_files: bool) -> Result<(), KubernetesError> {
     let mut config = Config::load(path)?;
     check_chart_settings(&config)?;
     if !has_files {
-        (config.tls.crl, config.console.oidc) = (None, None);
+        config.tls.crl = None;
+        config.issuer_connections.clear();
         config.channel.clear();
     }
     let dir = private_temp_dir(&std::env::temp_dir(), "haltgate-")?;

@@ -20,7 +20,8 @@ use crate::api::{Api, Kind, number, text};
 use crate::error::KubernetesError;
 use crate::node::wildcard_address;
 use crate::plan::{Marker, Observation, Pod, Step};
-use crate::release::{CLUSTER_ID_KEY, NODES_MAX, REMOVING_KEY, RESTORE_KEY, Release};
+use crate::release::{CLUSTER_ID_KEY, ISSUER_KEY, NODES_MAX, REMOVING_KEY, RESTORE_KEY, Release};
+use crate::workload_identity::WorkloadIdentity;
 
 /// The port of the pod's readiness probe. It opens when the cluster first has the requested voters,
 /// which makes `helm --wait` wait for that.
@@ -44,6 +45,8 @@ pub struct Options {
     pub replicas: u64,
     /// Whether to restore a backup, instead of creating an empty cluster, if no node has data.
     pub restore: bool,
+    /// The ServiceAccounts that the cluster should trust.
+    pub workload_identity: WorkloadIdentity,
 }
 
 /// Runs the controller until SIGTERM. A step that fails is logged and tried again.
@@ -91,7 +94,14 @@ impl Controller {
         let (observation, failures) = self.observe().await?;
         let step = observation.next_step(self.options.replicas, self.options.restore);
         let (is_done, is_waiting) = (step == Step::Done, matches!(step, Step::Wait(_)));
-        let message = Box::pin(self.perform(step, &observation)).await?;
+        let performed = Box::pin(self.perform(step, &observation)).await;
+        // A namespace must lose its access even while a node is down or the step keeps failing.
+        if let Some(leader) = observation.leader() {
+            let (identity, release) = (&self.options.workload_identity, &self.options.release);
+            let connect = || self.connect(leader.node_id);
+            Box::pin(identity.reconcile(&self.api, release, &leader.cluster_id, connect)).await?;
+        }
+        let message = performed?;
         Ok(match failures.first() {
             Some(failure) if is_waiting => (is_done, format!("{message} ({failure})")),
             Some(_) | None => (is_done, message),
@@ -185,6 +195,8 @@ impl Controller {
                 format!("bootstrapped the cluster {}", created.cluster_id)
             }
             Step::Restore { raft_id } => {
+                // The backup may trust namespaces that have since been removed.
+                self.set_state(ISSUER_KEY, None).await?;
                 self.set_state(RESTORE_KEY, Some(raft_id)).await?;
                 self.delete_pod(observation, 1).await?;
                 format!(

@@ -47,6 +47,11 @@ pub enum KubernetesError {
         object: String,
         reason: String,
     },
+    /// The pod's own token does not reveal the issuer of the Kubernetes cluster.
+    #[error(
+        "the controller's ServiceAccount token has no `iss` claim; use `haltgate access issuer set` instead of workloadIdentity"
+    )]
+    IssuerUnknown,
     /// The StatefulSet is missing, or its status is out of date.
     #[error("Kubernetes has not processed the StatefulSet yet")]
     StatefulSetPending,

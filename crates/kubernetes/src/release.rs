@@ -13,6 +13,8 @@ pub const CLUSTER_ID_KEY: &str = "cluster-id";
 pub const RESTORE_KEY: &str = "restore-into";
 /// The key in the state ConfigMap with the ID of the node that the controller is removing.
 pub const REMOVING_KEY: &str = "removing";
+/// The key in the state ConfigMap with the issuer that the controller last sent to the cluster.
+pub const ISSUER_KEY: &str = "issuer";
 
 /// An installation of the Helm chart, from which the names of objects and hosts are derived.
 #[derive(Debug)]

@@ -2,6 +2,9 @@
 //!
 //! They use the configured cluster, or else the local node. They also choose the same session key,
 //! so that one set of limits applies to everything that a coding agent does.
+//!
+//! Only `setup` and `run` use a [`SavedLogin`] by default. Hooks and MCP proxies use the one that
+//! their command names, so signing in or out never moves them to other guards.
 
 mod error;
 mod remote_caller;
@@ -26,6 +29,7 @@ pub use self::run_record::{Announcement, EnclosingRun, RunRecord, enclosing_run}
 pub use crate::files::process_tree;
 use crate::files::{ProcessFile, ancestors, open_if_locked};
 use crate::local_node::{self, AGENT_SCOPE, LocalNode};
+use crate::saved_login::SavedLogin;
 
 /// The preset that the local agent receives if it has no guard.
 const DEFAULT_PRESET: &str = "solo";
@@ -44,6 +48,8 @@ pub struct ConnectionOptions {
     pub api_key: Option<String>,
     /// A file that contains the API key. It takes precedence over `api_key`.
     pub api_key_file: Option<PathBuf>,
+    /// The URL of a saved login. It takes precedence over the other options.
+    pub login: Option<String>,
 }
 
 // The API key is left out.
@@ -77,21 +83,34 @@ impl AgentConnection {
         // A coding agent may have removed some or all of the run's variables.
         let cluster = match (Cluster::configured(options), run_cluster.flatten()) {
             (Ok(None), inherited) => inherited,
-            (Err(_), Some(inherited)) if inherited.has_urls(&options.url) => Some(inherited),
+            (Err(_), Some(inherited)) if options.login.is_none() && inherited.has_urls(&options.url) => {
+                Some(inherited)
+            }
             (configured, _) => configured?,
         };
+        if let Some(Cluster::Login { url }) = &cluster {
+            let login = SavedLogin::load(url)?;
+            Box::pin(login.refresh_ahead()).await;
+        }
         Self::connect(cluster, run_session_key).await
     }
 
-    /// Connects a new run to the cluster that the variables name, or else to the local node.
+    /// Connects a new run to the cluster that the variables name, or else to that of the saved
+    /// login, or else to the local node. A nested run uses a login only if the outer run does.
     pub async fn open_for_run() -> Result<Self, ConnectionError> {
         let options = ConnectionOptions {
             url: list("HALTGATE_URL").unwrap_or_default(),
             ca: variable("HALTGATE_CA").map(PathBuf::from),
             api_key: variable("HALTGATE_API_KEY"),
             api_key_file: variable("HALTGATE_API_KEY_FILE").map(PathBuf::from),
+            login: None,
         };
-        Self::connect(Cluster::configured(&options)?, None).await
+        let cluster = match (Cluster::configured(&options)?, enclosing_run()) {
+            (Some(cluster), _) => Some(cluster),
+            (None, Some(run)) => run.cluster.filter(|outer| matches!(outer, Cluster::Login { .. })),
+            (None, None) => Cluster::of_current_login()?,
+        };
+        Self::connect(cluster, None).await
     }
 
     /// Connects to a cluster, or else to the local node.
@@ -118,6 +137,11 @@ impl AgentConnection {
         self.cluster.is_none()
     }
 
+    /// Returns the saved login, if the connection uses one.
+    pub fn login(&self) -> Result<Option<SavedLogin>, ConnectionError> {
+        self.cluster.as_ref().map_or(Ok(None), Cluster::login)
+    }
+
     /// Returns the base URL of the console. A node serves it on the same port as the HTTP API.
     pub fn console_url(&self) -> Option<String> {
         match &self.cluster {
@@ -126,6 +150,7 @@ impl AgentConnection {
                 let url = urls.iter().find(|url| url.starts_with("https://"))?;
                 Some(url.trim_end_matches('/').to_owned())
             }
+            Some(Cluster::Login { url }) => Some(url.clone()),
             Some(Cluster::Certificate { .. }) => None,
         }
     }
@@ -237,6 +262,7 @@ impl AgentConnection {
         let addresses = match &self.cluster {
             None => String::new(),
             Some(Cluster::ApiKey { urls, .. }) => urls.join(","),
+            Some(Cluster::Login { url }) => url.clone(),
             Some(Cluster::Certificate { endpoints, .. }) => endpoints.join(","),
         };
         format!(
@@ -250,12 +276,16 @@ impl AgentConnection {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the comment on each variant describes its fields")]
 pub enum Cluster {
-    /// The URLs of the nodes, the CA file and the API key. `ca` is empty for Unix sockets.
+    /// The URLs of the nodes, the CA file and the API key. `ca` is empty for Unix sockets and for
+    /// the system's CAs. If there is a `key_file`, the key is read from it again when it changes.
     ApiKey {
         urls: Vec<String>,
         ca: PathBuf,
         key: String,
+        key_file: Option<PathBuf>,
     },
+    /// The URL of a saved login, of which only the agent key is used.
+    Login { url: String },
     /// The endpoints of the nodes, and the files of the CA, the certificate and its private key.
     Certificate {
         endpoints: Vec<String>,
@@ -276,6 +306,10 @@ impl Cluster {
     /// Returns the cluster that the flags and variables name. An incomplete configuration is an
     /// error, because falling back to the local node would silently bypass the cluster's guards.
     pub fn configured(options: &ConnectionOptions) -> Result<Option<Self>, ConnectionError> {
+        if let Some(url) = &options.login {
+            let url = SavedLogin::load(url)?.url;
+            return Ok(Some(Self::Login { url }));
+        }
         let required = |name: &'static str, path: Option<PathBuf>| {
             path.and_then(|path| std::path::absolute(path).ok())
                 .ok_or(ConnectionError::MissingVariable(name))
@@ -289,12 +323,18 @@ impl Cluster {
         };
         match (urls.is_empty(), key, list("HALTGATE_ENDPOINTS")) {
             (false, Some(key), _) => Ok(Some(Self::ApiKey {
-                ca: match urls.iter().any(|url| url.starts_with("https://")) {
+                ca: match options.ca.is_some() && urls.iter().any(|url| url.starts_with("https://")) {
                     true => required("HALTGATE_CA", options.ca.clone())?,
                     false => PathBuf::new(),
                 },
                 urls,
                 key: key.trim().to_owned(),
+                // A pipe can be read only once.
+                key_file: options
+                    .api_key_file
+                    .as_ref()
+                    .filter(|file| file.is_file())
+                    .and_then(|file| std::path::absolute(file).ok()),
             })),
             (_, _, Some(endpoints)) => Ok(Some(Self::Certificate {
                 endpoints,
@@ -308,6 +348,37 @@ impl Cluster {
         }
     }
 
+    /// Returns the cluster of the most recent `haltgate login`.
+    pub fn of_current_login() -> Result<Option<Self>, ConnectionError> {
+        Ok(SavedLogin::current()?.map(|login| Self::Login { url: login.url }))
+    }
+
+    /// Returns the saved login, if that is the credential. Fails if the user has signed out.
+    pub fn login(&self) -> Result<Option<SavedLogin>, ConnectionError> {
+        match self {
+            Self::Login { url } => Ok(Some(SavedLogin::load(url)?)),
+            Self::ApiKey { .. } | Self::Certificate { .. } => Ok(None),
+        }
+    }
+
+    /// Returns whether both have the same addresses and credential. A rotated key counts as the same.
+    fn is_same(&self, other: &Self) -> bool {
+        match (self, other) {
+            (
+                Self::ApiKey {
+                    urls, key, key_file, ..
+                },
+                Self::ApiKey {
+                    urls: other_urls,
+                    key: other_key,
+                    key_file: other_file,
+                    ..
+                },
+            ) => urls == other_urls && (key == other_key || (key_file.is_some() && key_file == other_file)),
+            _ => self == other,
+        }
+    }
+
     /// Returns whether `expected` is empty or names this cluster.
     fn has_urls(&self, expected: &[String]) -> bool {
         expected.is_empty() || matches!(self, Self::ApiKey { urls, .. } if urls == expected)
@@ -316,9 +387,19 @@ impl Cluster {
     /// Creates a client. Fails if the certificate is not an agent's.
     pub fn client(&self) -> Result<Client, ConnectionError> {
         match self.clone() {
-            Self::ApiKey { urls, ca, key } => Client::connect(&urls, &ca)
-                .map(|client| client.with_api_key(&key))
-                .map_err(ConnectionError::InvalidUrlOrCa),
+            Self::ApiKey {
+                urls,
+                ca,
+                key,
+                key_file,
+            } => {
+                let client = Client::connect(&urls, &ca).map_err(ConnectionError::InvalidUrlOrCa)?;
+                Ok(match key_file {
+                    Some(file) => client.with_api_key_file(&file)?,
+                    None => client.with_api_key(&key),
+                })
+            }
+            Self::Login { url } => Ok(SavedLogin::load(&url)?.agent_client()?),
             Self::Certificate {
                 endpoints,
                 ca,
@@ -334,6 +415,11 @@ impl Cluster {
             }
         }
     }
+}
+
+/// Returns the agent key of the saved login for `url`, after refreshing the login if that is due.
+pub async fn agent_key(url: &str) -> Result<String, ConnectionError> {
+    Ok(SavedLogin::load(url)?.agent_key().await?)
 }
 
 /// Returns a guard that applies a preset, with each call's project directory as the workspace.

@@ -9,7 +9,7 @@
 //!
 //! The crate also contains what these nodes need: their configuration ([`local_cluster`]), their
 //! certificates ([`pki`]), their [`files`] and a [`loopback_console`]. An [`agent_connection`]
-//! chooses between a configured cluster and the local node.
+//! chooses between a configured cluster, a [`saved_login`] and the local node.
 //!
 //! The node itself belongs in `server`. Command-line arguments and the printing of results belong
 //! in `cli`.
@@ -29,6 +29,7 @@ pub mod pki;
 pub mod private_node;
 pub mod process_cluster;
 pub mod requests;
+pub mod saved_login;
 
 use std::time::Duration;
 

@@ -214,7 +214,7 @@ async fn bind(requested: u16) -> io::Result<(u16, Vec<TcpListener>)> {
 
 /// Starts the program in `BROWSER`, or else the desktop's default browser. Returns whether a program
 /// was started.
-fn launch_browser(url: &str) -> bool {
+pub fn launch_browser(url: &str) -> bool {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     // Without a display, `xdg-open` would start a text browser, which would consume the link.
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY"]

@@ -1,12 +1,12 @@
 //! Associates each command with the type of its reply, so that a caller cannot misinterpret a reply.
 
-use haltgate_state_machine::command::{AbortCall, ForgetAnswer, ReconcileCall};
+use haltgate_state_machine::command::{AbortCall, ForgetAnswer, IssuePersonalKey, ReconcileCall, SignOut};
 use haltgate_state_machine::command::{
     ChangeBudget, ChangeChannel, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport,
     EndConsole, EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec,
     PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn, ResetLatch,
-    RetireKey, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetPriceTable, SetRevocation,
-    ViewArguments,
+    RetireKey, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetIssuer, SetPriceTable,
+    SetRevocation, ViewArguments,
 };
 use haltgate_state_machine::command::{ChargeOutageUsage, RenewProxyLease};
 use haltgate_state_machine::reply::{
@@ -91,10 +91,13 @@ proposals! {
     ClearLabels => ClearLabels { Reply::Done(value) => value } -> CommitPosition;
     PutBundle   => PutBundle   { Reply::Bundle(value, at) => (value, at) } -> (Vec<u64>, CommitPosition);
     RetireKey   => RetireKey   { Reply::Done(value) => value } -> CommitPosition;
+    SetIssuer   => SetIssuer   { Reply::Done(value) => (value, false), Reply::NeedsSecondApprover(value) => (value, true) } -> (CommitPosition, bool);
     SetPriceTable => SetPriceTable { Reply::Done(value) => value } -> CommitPosition;
     SetAuthorities => SetAuthorities { Reply::Done(value) => value } -> CommitPosition;
     SetRevocation  => SetRevocation  { Reply::Done(value) => (value, false), Reply::NeedsSecondApprover(value) => (value, true) } -> (CommitPosition, bool);
     IssueCredential  => IssueCredential  { Reply::Issued(value) => value } -> Issued;
+    IssuePersonalKey => IssuePersonalKey { Reply::Issued(value) => value } -> Issued;
+    SignOut          => SignOut          { Reply::Done(value) => value } -> CommitPosition;
     IssueToken       => IssueToken       { Reply::Issued(value) => value } -> Issued;
     RevokeToken      => RevokeToken      { Reply::Done(value) => value } -> CommitPosition;
     RevokeCredential => RevokeCredential { Reply::Done(value) => value } -> CommitPosition;

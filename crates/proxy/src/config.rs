@@ -15,7 +15,7 @@ use serde::Deserialize;
 /// The names that an upstream cannot have, because they are the first segment of other paths.
 const RESERVED_NAMES: [&str; 6] = ["v1", "v1alpha", "v1beta", "livez", "readyz", "metrics"];
 /// The families whose own providers are the upstreams of a proxy without a configuration.
-const DEFAULT_FAMILIES: [Family; 3] = [Family::OpenAi, Family::Anthropic, Family::Gemini];
+pub const DEFAULT_FAMILIES: [Family; 3] = [Family::OpenAi, Family::Anthropic, Family::Gemini];
 /// The highest value of `max_request_bytes`. Several such requests must fit in memory.
 const REQUEST_BYTES_MAX: usize = 128 << 20;
 /// The open files that are left for connections to the cluster, and for refusing connections.
@@ -24,6 +24,9 @@ const RESERVED_FILES: usize = 256;
 const REQUESTS_MIN: usize = 320;
 /// The highest limit on open requests, which bounds the memory for their buffers.
 const REQUESTS_MAX: usize = 16_384;
+/// The delay after a failure to accept a connection, which usually means that the process has no
+/// file descriptors left.
+pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The settings of a proxy.
 #[derive(Debug, Clone)]

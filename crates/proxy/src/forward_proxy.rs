@@ -222,7 +222,7 @@ async fn relay(
         outgoing = outgoing.body(reqwest::Body::wrap(body));
     }
     let failed = |error| unreachable_server(&url, describe_error(error));
-    let mut response = outgoing.send().await.map_err(failed)?;
+    let response = outgoing.send().await.map_err(failed)?;
     reply.status = response.status();
     reply.headers = forwarding::relayed_headers(response.headers());
     if reply.status == StatusCode::SWITCHING_PROTOCOLS {
@@ -230,12 +230,7 @@ async fn relay(
         upgrade(upgraded_client, Peer::Server(Box::new(server)), slot, reply);
         return Ok(());
     }
-    reply.send(Bytes::new()).await;
-    while let Some(chunk) = response.chunk().await.map_err(failed)? {
-        reply.send(chunk).await;
-    }
-    reply.finish(Bytes::new());
-    Ok(())
+    reply.copy_body(response).await.map_err(failed)
 }
 
 fn unreachable_server(url: &Url, reason: impl std::fmt::Display) -> Failure {

@@ -13,18 +13,21 @@ use tokio::time::Instant;
 
 use crate::capacity::ResponseMemory;
 use crate::cluster::conversation::Conversation;
-use crate::cluster::interrupts::Interrupts;
+use crate::cluster::interrupts::{self, Interrupts};
 use crate::cluster::outage::Fallback;
 use crate::cluster::sessions::Session;
-use crate::failure::{Failure, OVERLOADED};
+use crate::failure::{Failure, OVERLOADED, counted_reason};
 use crate::http::compression::Compression;
 use crate::http::forwarder::{Forwarder, PendingBody};
 use crate::http::inbound::{self, Caller, RequestBody};
 use crate::http::reply::Reply;
 use crate::http::target::{self, Target};
+use crate::http::workload_token;
 use crate::model_call::ModelCall;
+use crate::relay::Relay;
 use crate::state::State;
 use crate::telemetry::metrics::Labels;
+use crate::token_exchange;
 
 /// How long `/readyz` waits for a node. It covers a new connection to another region.
 const READY_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -39,6 +42,9 @@ pub async fn handle(
     let (head, body) = request.into_parts();
     if state.path_secret.is_none() && serve_probe(&state, &head, &mut reply).await {
         return;
+    }
+    if state.path_secret.is_none() && token_exchange::matches(&state.config.upstreams, &head) {
+        return Box::pin(token_exchange::serve(&state, &head, body, &mut reply)).await;
     }
     let (started, mut labels, mut body) = (Instant::now(), Labels::default(), Some(body));
     state.metrics.open_requests.inc();
@@ -93,7 +99,7 @@ pub async fn serve_probe(state: &State, head: &Parts, reply: &mut Reply) -> bool
 async fn forward<'a>(
     state: &'a Arc<State>,
     intercepted: Option<&'a Forwarder>,
-    head: Parts,
+    mut head: Parts,
     incoming: &mut Option<Incoming>,
     reply: &mut Reply,
     labels: &mut Labels<'a>,
@@ -119,9 +125,35 @@ async fn forward<'a>(
     })?;
     reply.family = target.family;
     state.totals.record_request();
-    let mut caller = Caller::read(path_key, &head)?;
+    let mut caller = Caller::read(path_key, &head, forwarder.upstream.is_managed())?;
     if state.path_secret.is_some() && caller.subagent.is_empty() {
         caller.subagent = caller.run.clone().unwrap_or_default();
+    }
+    if let Some((relay, session_key)) = &state.relay
+        && let Some(path) = relay.central_path(&forwarder.base_url, &target.path)
+    {
+        for (name, value) in [
+            ("x-haltgate-session", session_key),
+            ("x-haltgate-subagent", &caller.subagent),
+        ] {
+            let value = HeaderValue::from_str(value).map_err(Failure::invalid_request)?;
+            head.headers.insert(name, value);
+        }
+        let request = (head, incoming.take().ok_or_else(Failure::internal)?);
+        let model_host = forwarder
+            .base_url
+            .host_str()
+            .filter(|_| target.endpoint.is_some());
+        return Box::pin(forward_to_central_proxy(
+            state, relay, &path, model_host, request, reply,
+        ))
+        .await;
+    }
+    if let Some(claims) = caller.claims.as_ref().filter(|_| state.path_secret.is_none()) {
+        claims.time_left(state.config.has_certificate)?;
+    }
+    if !forwarder.forwards_api_key {
+        workload_token::remove_from(&mut head, caller.claims.as_ref())?;
     }
     let compression = Compression::from_headers(&head.headers)?;
     labels.upstream = &forwarder.upstream.name;
@@ -225,6 +257,42 @@ async fn forward<'a>(
     result
 }
 
+/// Relays a request of a single run, and adds its outcome to the totals. `model_host` is the host
+/// that the request was meant for, unless the request is free.
+async fn forward_to_central_proxy(
+    state: &State,
+    relay: &Relay,
+    path: &str,
+    model_host: Option<&str>,
+    (head, body): (Parts, Incoming),
+    reply: &mut Reply,
+) -> Result<(), Failure> {
+    let disconnected = reply.disconnected.clone();
+    let result = tokio::select! {
+        biased;
+        result = relay.forward(path, &head, body, reply) => result,
+        // Many clients disconnect after the final event. The central proxy charges the call anyway.
+        () = disconnected.cancelled() => Ok(None),
+        () = state.shutdown_deadline.cancelled() => Err(interrupts::disconnected()),
+    };
+    let (totals, Some(host)) = (&state.totals, model_host) else {
+        return result.map(drop);
+    };
+    totals.record_relayed();
+    match (&result, reply.status) {
+        (Ok(Some(code)), StatusCode::PAYMENT_REQUIRED) => {
+            totals.record_denial(host, code);
+            totals.record_refusal();
+        }
+        (Ok(Some(code)), StatusCode::TOO_MANY_REQUESTS) => {
+            totals.record_denial(host, counted_reason(code, true))
+        }
+        (Ok(Some(code)) | Err(Failure { code, .. }), _) => totals.record_failure(code),
+        (Ok(None), _) => totals.record_served(),
+    }
+    result.map(drop)
+}
+
 /// Reads the upstream, the target and the key in a request's path, and selects the error format of
 /// `reply`.
 fn route<'a, 'h>(
@@ -233,7 +301,7 @@ fn route<'a, 'h>(
     reply: &mut Reply,
 ) -> Result<(&'a Forwarder, Target, Option<&'h str>), Failure> {
     let (prefix, rest) = target::split_segment(head.uri.path());
-    let path_key = Some(prefix).filter(|prefix| prefix.starts_with("hg_"));
+    let path_key = Some(prefix).filter(|prefix| prefix.starts_with("hg_") || workload_token::is_jwt(prefix));
     let has_prefix = state.path_secret.is_some() || path_key.is_some();
     let path = if has_prefix { rest } else { head.uri.path() };
     reply.family = target::client_family(&state.config.upstreams, path, &head.headers);

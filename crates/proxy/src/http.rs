@@ -6,3 +6,4 @@ pub mod forwarder;
 pub mod inbound;
 pub mod reply;
 pub mod target;
+pub mod workload_token;

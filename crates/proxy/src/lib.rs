@@ -20,14 +20,17 @@ mod handler;
 mod http;
 mod interception;
 mod model_call;
+mod relay;
 mod server;
 mod state;
 mod telemetry;
 mod tls;
+mod token_exchange;
 
 pub use cluster::sessions::{Delegation, SingleRun};
 pub use config::{Config, Secret, StartError, TlsFiles, Traces, Upstream, is_request_pattern};
 pub use failure::counted_reason;
 pub use interception::is_intercepted;
+pub use relay::Relay;
 pub use server::{HttpsProxy, Proxy};
 pub use telemetry::totals::{ModelTotals, Totals, TotalsHandle};

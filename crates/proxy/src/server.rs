@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::cluster::sessions::SingleRun;
-use crate::config::{Config, Secret, StartError};
+use crate::config::{ACCEPT_RETRY_DELAY, Config, Secret, StartError};
 use crate::failure::Failure;
 use crate::forward_proxy::{self, Peer, Upgrade, UpgradeSlot};
 use crate::http::reply::{Body, Cut, Reply};
@@ -49,9 +49,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size of a connection's buffers, which also limits the head of a request.
 const BUFFER_BYTES_MAX: usize = 32 << 10;
-/// The delay after a failure to accept a connection, which usually means that the process has no
-/// file descriptors left.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long connections may take to send the error events at the end of a shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 

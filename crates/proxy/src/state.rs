@@ -17,6 +17,7 @@ use crate::config::{Config, StartError};
 use crate::http::forwarder::Forwarder;
 use crate::http::inbound::BODY_MEMORY_BYTES;
 use crate::interception::Interceptor;
+use crate::relay::Relay;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::spans::Spans;
 use crate::telemetry::totals::TotalsHandle;
@@ -33,6 +34,8 @@ pub struct State {
     pub project_dir: String,
     pub delegation: Option<Delegation>,
     pub interceptor: Option<Interceptor>,
+    /// The relay of a single run, and the run's session key.
+    pub relay: Option<(Relay, String)>,
     pub sessions: Sessions,
     pub halt_watch: HaltWatch,
     /// Set if the configuration has a `shadow_outage_timeout`.
@@ -92,6 +95,9 @@ impl State {
                 .map(|run| run.project_dir.clone())
                 .unwrap_or_default(),
             delegation: single_run.as_ref().and_then(|run| run.delegation.clone()),
+            relay: single_run
+                .as_ref()
+                .and_then(|run| Some((run.relay.clone()?, run.registration.session_key.clone()))),
             sessions: Sessions::new(
                 client.clone(),
                 config.has_certificate,

@@ -136,12 +136,15 @@ fn search_page(
 }
 
 /// Reads an entry that the index has matched. The conditions that control access are checked again
-/// on the entry itself, so that a damaged index cannot reveal another tenant's entries.
+/// on the entry itself, so that a damaged index cannot reveal another tenant's or user's entries.
 fn read_permitted(log: &impl Log, sequence: u64, filter: &Filter) -> Result<Entry, IndexError> {
     let organization = filter.organization.as_ref();
     let entry = log.entry(sequence)?.filter(|entry| {
+        let attribution = entry.attribution.as_deref().unwrap_or_default();
+        let has_attribute = |wanted: &String| attribution.split(',').any(|pair| pair == wanted.as_str());
         organization.is_none_or(|organization| organization.as_str() == entry.organization_id)
             && !(filter.sessions_only && entry.session_id.is_empty())
+            && filter.attributes.iter().all(has_attribute)
     });
     entry.ok_or_else(|| IndexError::Invalid(format!("entry {sequence} does not match its terms")))
 }

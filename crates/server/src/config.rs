@@ -5,7 +5,7 @@
 //! would otherwise be ignored silently.
 
 pub(crate) mod env;
-pub(crate) mod oidc;
+pub(crate) mod issuer_connection;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -23,7 +23,7 @@ use haltgate_wire::proto::shackle::v1::GuardConfig;
 use serde::Deserialize;
 
 use crate::config::env::Keys;
-use crate::config::oidc::{ClaimMapping, ClaimNames};
+use crate::config::issuer_connection::IssuerConnection;
 
 /// The settings of a node. Relative paths are resolved against the directory of the configuration
 /// file.
@@ -66,6 +66,9 @@ pub struct Config {
     /// The web console.
     #[serde(default)]
     pub console: ConsoleSection,
+    /// The network access and the secrets for trusted issuers.
+    #[serde(default)]
+    pub issuer_connections: Vec<IssuerConnection>,
     /// The channels that are notified of approval requests and kill switch changes
     /// (docs/how-to/send-notifications.md).
     #[serde(default)]
@@ -100,9 +103,8 @@ macro_rules! section {
     };
 }
 
-/// The sections that environment variables can override. If one name is a prefix of another, the
-/// longer one must come first.
-const SECTIONS: [Keys; 14] = [
+/// The sections that environment variables can override.
+const SECTIONS: [Keys; 13] = [
     NodeSection::KEYS,
     ListenSection::KEYS,
     TlsSection::KEYS,
@@ -114,7 +116,6 @@ const SECTIONS: [Keys; 14] = [
     RaftSection::KEYS,
     LogSection::KEYS,
     TracesSection::KEYS,
-    OidcSection::KEYS,
     ConsoleSection::KEYS,
     NotificationsSection::KEYS,
 ];
@@ -133,7 +134,6 @@ from_variable! { true: Option<Location> }
 from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Vec<PathBuf>, Vec<MemberEntry> }
 from_variable! { false: Option<bool> }
 from_variable! { true: Option<HttpProxy> }
-from_variable! { false: Option<OidcSection>, ClaimNames, Vec<ClaimMapping> }
 
 section! { "node" NodeSection
     /// The node's ID in the cluster. It must match the ID in the node's certificate.
@@ -333,42 +333,6 @@ section! { "console" ConsoleSection
     /// The base URL of the console in links, such as `https://haltgate.example:8443`. The default
     /// is this node's host with the port of `listen.https`.
     url: Option<String> = None;
-    /// An optional OpenID Connect identity provider, with which users can sign in without a
-    /// certificate.
-    oidc: Option<OidcSection> = None;
-}
-
-section! { "console.oidc" OidcSection
-    /// The issuer URL, exactly as it appears in the provider's ID tokens.
-    issuer: String;
-    /// The OAuth client ID of this cluster.
-    client_id: String;
-    /// The file with the client secret, which must not be readable by other users. Omit it for a
-    /// public client.
-    #[serde(default)]
-    client_secret_file: Option<PathBuf>;
-    /// The claims that contain a user's organization, role and name.
-    #[serde(default)]
-    claims: ClaimNames;
-    /// Mappings from claim values to identities. The first matching entry applies and takes
-    /// precedence over `claims`.
-    #[serde(default)]
-    role_mappings: Vec<ClaimMapping>;
-    /// The OAuth scopes to request, separated by spaces. They must include `openid`.
-    #[serde(default = "scopes")]
-    scopes: String;
-    /// A PEM file with the CAs that issue the provider's certificate. The default is the system
-    /// trust store.
-    #[serde(default)]
-    ca: Option<PathBuf>;
-    /// The HTTP proxy through which the node reaches the provider, such as
-    /// `http://proxy.example:3128`.
-    #[serde(default)]
-    proxy: Option<HttpProxy>;
-    /// Whether the provider may use a private address or `http://`. This disables the SSRF
-    /// protection for the provider.
-    #[serde(default)]
-    allow_private_addresses: bool;
 }
 
 const fn unspecified(port: u16) -> SocketAddr {
@@ -377,10 +341,6 @@ const fn unspecified(port: u16) -> SocketAddr {
 
 fn trust_domain() -> String {
     "haltgate".to_owned()
-}
-
-fn scopes() -> String {
-    "openid profile email".to_owned()
 }
 
 /// One entry of `cluster.members`.
@@ -503,8 +463,10 @@ impl Config {
         if let Some(Location::Directory(directory)) = &mut self.audit.archive {
             paths.push(directory);
         }
-        if let Some(oidc) = &mut self.console.oidc {
-            paths.extend(oidc.client_secret_file.iter_mut().chain(&mut oidc.ca));
+        for connection in &mut self.issuer_connections {
+            paths.extend(&mut connection.ca);
+            paths.extend(&mut connection.token_file);
+            paths.extend(&mut connection.client_secret_file);
         }
         for path in paths {
             *path = base_dir.join(&*path);
@@ -561,20 +523,12 @@ impl Config {
                 "console.url" "must start with https:// and must not end with a slash";
             (0.0..=1.0).contains(&self.traces.ratio), "traces.ratio" "must be between 0.0 and 1.0";
         }
-        if let Some(oidc) = &self.console.oidc {
-            let (organization, role) = (&oidc.claims.organization, &oidc.claims.role);
-            require! {
-                (oidc.issuer.starts_with("https://") || oidc.allow_private_addresses && oidc.issuer.starts_with("http://")),
-                    "console.oidc.issuer" "must start with https://";
-                !oidc.client_id.is_empty(), "console.oidc.client_id" "must be the client ID that is registered with the identity provider";
-                oidc.scopes.split(' ').any(|scope| scope == "openid"), "console.oidc.scopes" "must include openid";
-                (organization.is_some() == role.is_some()),
-                    "console.oidc.claims" "must name both organization and role, or neither; use console.oidc.role_mappings for cluster-wide roles";
-                (role.is_some() || !oidc.role_mappings.is_empty()),
-                    "console.oidc" "no user could sign in; set claims.organization and claims.role, or add role_mappings";
-                oidc.role_mappings.iter().all(ClaimMapping::is_valid),
-                    "console.oidc.role_mappings" "each identity must be a user path such as org/acme/approver/ada, in which only the name may be *";
-            }
+        let connections = &self.issuer_connections;
+        let prefixes = BTreeSet::from_iter(connections.iter().map(IssuerConnection::prefix));
+        require! {
+            connections.iter().all(IssuerConnection::is_valid),
+                "issuer_connections.url" "must have the form https://HOST[:PORT][/PATH]";
+            (prefixes.len() == connections.len()), "issuer_connections.url" "is listed twice; merge the two tables";
         }
         for (key, origins) in [
             (
@@ -734,21 +688,6 @@ impl Config {
             log_age: Duration::from_secs(self.raft.log_hours.saturating_mul(3_600)),
             ..haltgate_cluster::Options::default()
         }
-    }
-}
-
-impl ConsoleSection {
-    /// Returns the host of the OIDC identity provider, if one is configured.
-    pub fn provider(&self) -> Option<&str> {
-        self.oidc.as_ref().map(OidcSection::host)
-    }
-}
-
-impl OidcSection {
-    /// Returns the host and port of the issuer URL.
-    pub fn host(&self) -> &str {
-        let (_, rest) = self.issuer.split_once("://").unwrap_or_default();
-        rest.split('/').next().unwrap_or_default()
     }
 }
 

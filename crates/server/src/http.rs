@@ -2,7 +2,8 @@
 //!
 //! `router` builds the routes of `listen.https` and `listen.socket`: the HTTP API for agents, the
 //! admin API (`admin_api`), the web console (`console_auth` and `oidc`), the Slack endpoint
-//! (`slack_buttons`) and SP/1.0's WebSocket transport (`websocket`).
+//! (`slack_buttons`) and SP/1.0's WebSocket transport (`websocket`). `oauth` serves
+//! `haltgate login`, and `workload_token` accepts JWTs in place of API keys.
 //!
 //! These routes authenticate the caller and then invoke the gRPC services in process, so both
 //! protocols share one implementation of authorization and limits. `probes` serves the
@@ -10,9 +11,13 @@
 
 pub(crate) mod admin_api;
 pub(crate) mod console_auth;
+mod login;
+pub(crate) mod oauth;
 pub(crate) mod oidc;
 pub(crate) mod probes;
 pub(crate) mod router;
+pub(crate) mod sign_in;
 pub(crate) mod slack_buttons;
 pub(crate) mod state;
 pub(crate) mod websocket;
+pub(crate) mod workload_token;

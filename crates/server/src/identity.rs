@@ -80,16 +80,19 @@ pub enum Role {
     Admin,
     /// Reads the audit log of one organization, and sends reports that can stop its agents.
     Detector,
+    /// Gives access to the user's own account. Every sign-in through an issuer grants this role.
+    Member,
 }
 
 impl Role {
     /// Every role.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Approver,
         Self::Operator,
         Self::Auditor,
         Self::Admin,
         Self::Detector,
+        Self::Member,
     ];
 
     /// Returns the name of the role as it appears in a SPIFFE URI.
@@ -100,6 +103,7 @@ impl Role {
             Self::Auditor => "auditor",
             Self::Admin => "admin",
             Self::Detector => "detector",
+            Self::Member => "member",
         }
     }
 
@@ -185,6 +189,7 @@ pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, IdentityError> {
         }),
         ("org", organization, role, name) => user(Some(organization), role, name)?,
         ("cluster", "detector", ..) => return Err(InvalidUri("a detector must belong to an organization")),
+        ("cluster", "member", ..) => return Err(InvalidUri("a member must belong to an organization")),
         ("cluster", role, name, "") if path.ends_with(name) => user(None, role, name)?,
         ("node", id, "", "") if path.ends_with(id) => Name::Identity(Identity::Node(node_id(id)?)),
         _ => {
@@ -330,6 +335,17 @@ impl Identity {
         }
     }
 
+    /// Returns whether this is a user with the role [`Role::Member`].
+    pub const fn is_member(&self) -> bool {
+        matches!(
+            self,
+            Self::User {
+                role: Role::Member,
+                ..
+            }
+        )
+    }
+
     /// Converts the identity to the form that is stored in Raft commands.
     pub fn principal(&self) -> Principal {
         Principal {
@@ -345,6 +361,7 @@ impl Identity {
             certificate_keys: None,
             proxy: matches!(self, Self::Proxy { .. }).then(|| self.to_string()),
             attribution: None,
+            issuer: None,
         }
     }
 }
@@ -367,7 +384,7 @@ impl fmt::Display for Identity {
     }
 }
 
-fn organization_id(text: &str) -> Result<OrganizationId, IdentityError> {
+pub(crate) fn organization_id(text: &str) -> Result<OrganizationId, IdentityError> {
     if text.eq_ignore_ascii_case(haltgate_cluster::PROBE_ORGANIZATION) {
         return Err(IdentityError::InvalidUri(
             "this organization is reserved for kill switch drills",
@@ -468,6 +485,7 @@ mod tests {
             "spiffe://haltgate/org/../agent/bot",
             "spiffe://haltgate/cluster/agent/bot-1",
             "spiffe://haltgate/cluster/sidecar/s",
+            "spiffe://haltgate/cluster/member/ann",
             "spiffe://haltgate/cluster/admin",
             "spiffe://haltgate/cluster/admin/",
             "spiffe://haltgate/cluster/admin/root/",

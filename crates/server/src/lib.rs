@@ -30,6 +30,7 @@ pub mod config;
 mod grpc;
 mod http;
 pub mod identity;
+mod issuers;
 mod limits;
 mod net;
 mod restore;

@@ -36,9 +36,10 @@ use crate::grpc::service::cluster::bootstrap_config;
 use crate::grpc::service::control_stream;
 use crate::grpc::subscription;
 use crate::grpc::{dispatch, middleware};
-use crate::http::{oidc, probes, router, slack_buttons};
+use crate::http::{probes, router, slack_buttons};
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
+use crate::issuers::connections::Connections;
 use crate::limits::connections::connections_within;
 use crate::net::agent_runtime::AgentRuntime;
 use crate::net::connection::{grpc, http1_and_grpc, http2, serve, supervise};
@@ -184,7 +185,7 @@ pub async fn run(config: Config, on_listening: impl FnOnce()) -> Result<(), RunE
 pub fn check(config: &Config) -> Result<(), RunError> {
     init_logging(config)?;
     Tls::load(&config.tls, config.node.id)?;
-    config.console.oidc.as_ref().map(oidc::http_client).transpose()?;
+    Connections::new(&config.issuer_connections)?;
     config.channel.iter().try_for_each(slack_buttons::check)?;
     Ok(())
 }

@@ -60,6 +60,9 @@ use crate::tls::Tls;
 /// The number of usage queries that run at once. Each one occupies a thread of Tokio's blocking
 /// pool, which Raft needs to apply log entries.
 const USAGE_QUERIES_MAX: usize = 4;
+/// The number of users whose activity is read at once. It leaves usage queries and searches free
+/// for operators, however many members open their account page.
+const ACCOUNT_QUERIES_MAX: usize = 2;
 
 /// The components of a running node that request handlers use.
 pub struct ServerState {
@@ -78,6 +81,8 @@ pub struct ServerState {
     pub indexer: Arc<Indexer>,
     /// Limits the number of usage queries that run at once.
     pub usage_queries: Arc<Semaphore>,
+    /// Limits the number of `Account.Get` requests that read activity at once.
+    pub account_queries: Semaphore,
     pub health: Health,
     pub emergency: Arc<EmergencyStop>,
     /// The notification channels. Only the leader sends to them.
@@ -130,6 +135,7 @@ impl ServerState {
             subscribers: Arc::default(),
             indexer: Arc::new(Indexer::new(audit_index)),
             usage_queries: Arc::new(Semaphore::new(USAGE_QUERIES_MAX)),
+            account_queries: Semaphore::new(ACCOUNT_QUERIES_MAX),
             health,
             emergency: Arc::new(EmergencyStop::open(&config.node.data_dir)),
             notifier,
@@ -244,6 +250,8 @@ impl ServerState {
         // A streamed call waits for space in a full queue instead of failing.
         let priority = match ctx.rpc {
             Rpc::PreExecStream => Priority::RetryIfFull,
+            // Members must not compete with the kill switch for the urgent queue.
+            _ if ctx.identity.is_member() => Priority::Call,
             rpc => rbac::priority(rpc),
         };
         let command = sign_for_browser(&self.node, ctx, proposal.command());

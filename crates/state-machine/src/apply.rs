@@ -8,11 +8,11 @@ use haltgate_audit::Entry;
 use haltgate_audit::signed_command::is_token;
 
 use crate::apply_context::{ApplyContext, ApplyError, ApplyInput, ApplyResult};
-use crate::command::{Batch, Command};
+use crate::command::{Batch, Command, Principal};
 use crate::event::Event;
 use crate::row::refusal::{AccessError, Refusal};
 use crate::row::reply::Reply;
-use crate::row::{Credential, Fault, Read as _, Revoked, Rows};
+use crate::row::{Credential, Fault, IssuerState, Read as _, Revoked, Rows};
 use crate::row_overlay::Overlay;
 use crate::step::audit_usage::UsageCounter;
 use crate::step::{command_signature, credential};
@@ -122,21 +122,47 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
         return Err(ctx.permission_denied(caller, AccessError::Cluster));
     }
     // A caller that used an API key or a console login also needs that credential to be valid.
-    match &caller.credential {
+    if let Some(id) = &caller.credential {
         // Logging out twice succeeds, so that the request can be retried if its reply is lost.
-        Some(id)
-            if matches!(command, Command::EndConsole(end) if end.only.as_ref() == Some(id))
-                && ctx.find::<Credential>(id)?.is_none() =>
-        {
-            Ok(())
+        if is_sign_out(caller, command) && ctx.find::<Credential>(id)?.is_none() {
+            return Ok(());
         }
-        Some(id) if !credential::is_valid(ctx, id, caller, command)? => {
-            Err(ctx.permission_denied(caller, AccessError::CredentialInvalid))
-        }
-        _ if is_token(&caller.name) && !credential::token_permits(ctx, caller, command)? => {
-            Err(ctx.permission_denied(caller, AccessError::TokenLimits))
-        }
-        Some(_) | None => Ok(()),
+        credential::check(ctx, id, caller, command)?;
+    }
+    if is_token(&caller.name) && !credential::token_permits(ctx, caller, command)? {
+        return Err(ctx.permission_denied(caller, AccessError::TokenLimits));
+    }
+    if !command.is_agent_request()
+        && (caller.issuer.is_some() || (caller.is_member() && !is_self_service(caller, command)))
+    {
+        return Err(ctx.permission_denied(caller, AccessError::SignInLimits));
+    }
+    let Some(issuer) = &caller.issuer else {
+        return Ok(());
+    };
+    match ctx.rows.get::<IssuerState>(&issuer.name)? {
+        Some(state) if state.revision == issuer.revision => Ok(()),
+        // The node verifies the token against the new settings when the caller retries.
+        Some(_) => Err(Refusal::Busy.into()),
+        None => Err(ctx.permission_denied(caller, AccessError::IssuerDeleted(issuer.name.clone()))),
+    }
+}
+
+/// Returns whether a command only ends the credential with which it was sent.
+fn is_sign_out(caller: &Principal, command: &Command) -> bool {
+    match command {
+        Command::EndConsole(end) => end.only.is_some() && end.only == caller.credential,
+        Command::SignOut(_) => true,
+        _ => false,
+    }
+}
+
+/// Returns whether a member may send a command.
+fn is_self_service(caller: &Principal, command: &Command) -> bool {
+    match command {
+        Command::IssuePersonalKey(_) | Command::RevokeCredential(_) | Command::OpenConsole(_) => true,
+        Command::EndConsole(end) if end.user.name == caller.name => true,
+        _ => is_sign_out(caller, command),
     }
 }
 
@@ -192,6 +218,10 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::OpenConsole(command) => op::console_session::open(ctx, command),
         Command::TouchConsoleSession(touch) => op::console_session::touch(ctx, touch),
         Command::EndConsole(command) => op::console_session::end(ctx, command),
+        Command::SetIssuer(command) => op::issuer::apply(ctx, command),
+        Command::SignIn(command) => op::sign_in::apply(ctx, command),
+        Command::IssuePersonalKey(command) => op::sign_in::issue_key(ctx, command),
+        Command::SignOut(command) => op::sign_in::sign_out(ctx, command),
         Command::ChangeChannel(change) => op::channel::apply(ctx, change),
         Command::AdvanceChannelCursor(advance) => op::audit_log::advance_cursor(ctx, advance),
     }

@@ -9,6 +9,7 @@
 mod budget;
 mod channel;
 mod proxy;
+mod sign_in;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,8 +30,9 @@ use haltgate_decision::{
 };
 use minicbor::bytes::ByteArray;
 pub use proxy::{ChargeOutageUsage, ProxyCaller, RenewProxyLease};
+pub use sign_in::{IssuePersonalKey, SetIssuer, SignIn, SignOut};
 
-pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
+pub use crate::principal::{AgentPattern, IssuerRef, PROBE_ORGANIZATION, Principal};
 pub use crate::row::Successor;
 use crate::row::answer::{AnswerId, Rememberable};
 use crate::row::budget_id::BudgetTarget;
@@ -172,6 +174,14 @@ haltgate_decision::stored! {
         211 ChargeOutageUsage(ChargeOutageUsage),
         /// Revokes a remembered answer.
         220 ForgetAnswer(ForgetAnswer),
+        /// Sets or deletes an issuer.
+        230 SetIssuer(SetIssuer),
+        /// Records a person's sign-in.
+        231 SignIn(SignIn),
+        /// Issues a personal key.
+        232 IssuePersonalKey(IssuePersonalKey),
+        /// Ends a login.
+        233 SignOut(SignOut),
     }
 }
 
@@ -207,11 +217,11 @@ impl_caller! {
     Register PreExec PostExec EndSession ChangeBudget
     PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
-    IssueToken RevokeToken SetPriceTable
+    IssueToken RevokeToken SetPriceTable SetIssuer IssuePersonalKey SignOut
     EndConsole RevealSecrets SetAuthorities RenewHolds ViewArguments EraseArguments;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
-        | Self::RecordRetention(_)
+        | Self::RecordRetention(_) | Self::SignIn(_)
 }
 
 impl Register {
@@ -1167,8 +1177,8 @@ haltgate_decision::stored! {
 
     /// Creates a console link, or exchanges one for a console session.
     pub struct OpenConsole {
-        /// The user. A caller who presents a certificate gets a link. A caller who presents a link
-        /// gets a session, which consumes the link.
+        /// The user. Presenting a certificate or a login creates a link. Presenting a link creates
+        /// a session, which consumes the link.
         0 by: Principal,
         /// The ID of the new link or session.
         1 id: CredentialId,

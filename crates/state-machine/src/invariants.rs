@@ -15,12 +15,14 @@ mod retention;
 mod runs;
 mod summaries;
 mod usage;
+mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_audit::signed_command::user_name;
 use haltgate_decision::{
-    AgentId, ApprovalId, CredentialId, GuardId, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp,
+    AgentId, ApprovalId, CredentialId, GuardId, Keyword, NanoUsd, OrganizationId, RequestId, SessionId,
+    Timestamp,
 };
 pub use usage::AuditedUsage;
 
@@ -119,6 +121,10 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         TrackedCalls::range(None),
         crate::row::key::answer_range(None, ""),
         (Key::AllowedCall((0, 0)), Key::AllowedCall((u64::MAX, u64::MAX))),
+        (
+            Key::Issuer(Keyword::below_all()),
+            Key::PersonalKeyIndex(OrganizationId::above_all(), CredentialId::above_all()),
+        ),
         revocation_range(None),
         check_in_range(None),
         pending_action_range(),
@@ -181,6 +187,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     check.detectors();
     check.retention();
     check.runs();
+    check.users();
     check.pending_actions();
     check.scope_states();
     check.labels();

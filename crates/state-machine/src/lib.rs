@@ -43,6 +43,7 @@ mod apply_context;
 mod attribution;
 pub mod budget;
 pub mod command;
+mod credential_check;
 mod encoding;
 mod event;
 pub mod guard;

@@ -3,7 +3,9 @@
 use std::fmt;
 
 use haltgate_audit::signed_command::{Signature, TOKEN_SEPARATOR, parse_user};
-use haltgate_decision::{AgentId, AttributeValue, Attribution, CredentialId, OrganizationId, SessionId};
+use haltgate_decision::{
+    AgentId, AttributeValue, Attribution, CredentialId, Keyword, OrganizationId, SessionId,
+};
 
 /// The reserved organization in which kill switch drills run. No certificate belongs to it.
 pub const PROBE_ORGANIZATION: &str = "haltgate.probe";
@@ -32,6 +34,17 @@ haltgate_decision::stored! {
         6 proxy: Option<String>,
         /// The team, the user and the tags that the credential sets.
         7 attribution: Option<Box<Attribution>>,
+        /// The issuer of the workload token that the caller presented.
+        8 issuer: Option<Box<IssuerRef>>,
+    }
+
+    /// An issuer and one of its revisions. The *revision* changes whenever a token that was
+    /// accepted could be refused or mapped differently, and is never reused.
+    pub struct IssuerRef {
+        /// The name of the issuer.
+        0 name: Keyword,
+        /// The revision.
+        1 revision: u64,
     }
 
     /// The team and the user whose sessions, runs and request IDs are separate from those of others
@@ -109,6 +122,7 @@ impl Principal {
             certificate_keys: None,
             proxy: None,
             attribution: None,
+            issuer: None,
         }
     }
 
@@ -123,6 +137,7 @@ impl Principal {
             certificate_keys: None,
             proxy: None,
             attribution: None,
+            issuer: None,
         }
     }
 
@@ -174,6 +189,11 @@ impl Principal {
     pub fn name_for(&self, attribution: &Attribution) -> String {
         SessionOwner::of(attribution)
             .map_or_else(|| self.name.clone(), |owner| format!("{}{owner}", self.name))
+    }
+
+    /// Returns whether the caller acts in the role `member`.
+    pub(crate) fn is_member(&self) -> bool {
+        parse_user(&self.name).is_some_and(|(_, role)| role == "member")
     }
 
     /// Returns whether the caller is a sidecar.

@@ -10,6 +10,7 @@ mod blocked;
 mod budgets;
 mod channels;
 mod detectors;
+mod issuers;
 mod open_calls;
 mod previews;
 mod proxies;
@@ -23,7 +24,9 @@ use std::ops::ControlFlow;
 use std::str::FromStr;
 
 pub use answers::answers;
-pub use api_keys::{CredentialCursor, TokenCursor, credential, credentials, tokens};
+pub use api_keys::{
+    CredentialCursor, TokenCursor, credential, credential_at, credentials, personal_keys, tokens,
+};
 pub use blocked::{Block, BlockCause, Blocked, blocked};
 pub use budgets::{
     BalanceFilter, balances, balances_of_session, budgets, caller_balances, exhausted_balances,
@@ -35,6 +38,7 @@ use haltgate_decision::{
     AgentId, ApprovalId, Attribute, AttributeValue, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId,
     Timestamp,
 };
+pub use issuers::{issuer_proposals, issuers};
 pub use open_calls::{CallCursor, CallFilter, open_calls};
 pub use previews::{GuardPreview, PathChange, overlay_guards, preview_budgets, preview_guards};
 pub use proxies::{outage_permit, proxy_leases};
@@ -45,6 +49,7 @@ pub use usage::{UsageFilter, UsageGroup, UsageLimitError, UsageReport, organizat
 use crate::active_halts::ActiveHalts;
 use crate::budget::session_balances::own_balance;
 use crate::command::Register;
+pub use crate::credential_check::is_issuer_current;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::levels;
 use crate::owner::Owner;

@@ -16,6 +16,7 @@
 //! Service tokens are revoked, because one that was revoked after the backup could otherwise
 //! release the halt. Those that can only engage halts remain, because a pager that cannot stop
 //! agents is a greater risk than an unwanted halt.
+//! Issuers lose their roles for the same reason, and every user must sign in again.
 
 use haltgate_audit::signed_command::TrustStore;
 use haltgate_audit::{ChainHead, Detail, Entry, KeyRing, Kind};
@@ -24,16 +25,16 @@ use haltgate_decision::{CredentialId, Digest, HaltMode, RequestId, SessionId, Ti
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult, Position};
 use crate::command::{Batch, Engage, Principal, RegisterKey, Request, SetRevocation};
 use crate::op;
-use crate::row::key::{answer_range, token_index_range};
+use crate::row::key::{answer_range, issuer_range, token_index_range};
 use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::{
     Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SharedGuard, TokenAccess,
-    Unsettled,
+    Unsettled, User,
 };
 use crate::row_overlay::Overlay;
 use crate::scope::{GuardScope, Scope};
 use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};
-use crate::step::{answers, credential, guard_audit, hold_expiry, revocation};
+use crate::step::{answers, credential, guard_audit, hold_expiry, revocation, user};
 use crate::version;
 
 /// The reason that is recorded for the halt and for the holds and sessions that are closed.
@@ -220,6 +221,9 @@ impl Restore {
                     credential::remove(ctx, console_session)?;
                 }
                 Key::TokenIndex(_, id) => revoke_token(ctx, &id)?,
+                Key::Issuer(name) => op::issuer::remove_roles(ctx, &name, REASON)?,
+                Key::IssuerProposal(name) => op::issuer::remove_proposal(ctx, &name)?,
+                Key::User(member) => require_sign_in(ctx, member)?,
                 // The answer may have been revoked after the backup was taken.
                 Key::Answer(id) => answers::cancel(ctx, &id, REASON)?,
                 // Seals (audit signatures) and notification cursors refer to the old audit chain.
@@ -251,6 +255,14 @@ fn revoke_token(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fau
     Ok(())
 }
 
+/// Ends a user's logins, and suspends the user's personal keys until the next sign-in.
+fn require_sign_in(ctx: &mut ApplyContext<'_>, member: String) -> Result<(), Fault> {
+    let mut found = ctx.require::<User>(&member)?;
+    found.signed_in_at = Timestamp::ZERO;
+    ctx.save(found);
+    user::end_credentials(ctx, &member, Credential::is_login)
+}
+
 /// Charges an open hold, even if its guard would release it. The call may have run, and its report
 /// may have been lost with the old cluster.
 fn charge_hold(ctx: &mut ApplyContext<'_>, session: SessionId, number: u64) -> Result<(), Fault> {
@@ -264,7 +276,7 @@ fn charge_hold(ctx: &mut ApplyContext<'_>, session: SessionId, number: u64) -> R
 
 /// Returns the key ranges to sweep, in order. Holds come first, because ending a session would
 /// settle them according to its guard.
-fn swept_ranges() -> [(Key, Key); 7] {
+fn swept_ranges() -> [(Key, Key); 10] {
     let (first, last) = (SessionId::below_all, SessionId::above_all);
     let console_key = |name| Key::ConsoleIndex(name, CredentialId::below_all());
     [
@@ -273,6 +285,9 @@ fn swept_ranges() -> [(Key, Key); 7] {
         (console_key(String::new()), console_key(char::MAX.to_string())),
         token_index_range(None),
         answer_range(None, ""),
+        issuer_range(Key::Issuer),
+        issuer_range(Key::IssuerProposal),
+        (Key::User(String::new()), Key::User(char::MAX.to_string())),
         (Key::Seal(0), Key::Seal(u64::MAX)),
         (Key::Channel(String::new()), Key::Channel(char::MAX.to_string())),
     ]

@@ -27,6 +27,7 @@ pub mod erasure;
 pub mod guard;
 pub mod halt;
 pub mod idempotency;
+pub mod issuer;
 pub mod key;
 pub mod level;
 pub mod nonces;
@@ -45,6 +46,7 @@ pub(crate) mod shared_guard;
 pub(crate) mod steps;
 pub mod ticket;
 pub mod usage;
+pub mod user;
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
@@ -78,8 +80,11 @@ use haltgate_audit::signed_command::TrustStore;
 use haltgate_audit::{KeyRing, Seal};
 use haltgate_decision::GuardId;
 pub use haltgate_decision::HaltMode;
-use haltgate_decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
+use haltgate_decision::{
+    AgentId, ApprovalId, CredentialId, Keyword, OrganizationId, RequestId, SessionId, Timestamp,
+};
 pub use idempotency::{IdempotencyRecord, REQUEST_RETENTION, StoredReply};
+pub use issuer::{Issuer, IssuerProposal, IssuerRef, IssuerState};
 pub use key::{Key, Requester, Timer};
 pub use nonces::Nonces;
 use outcome::TrackedCalls;
@@ -97,9 +102,11 @@ pub use shared_guard::SharedGuard;
 pub use ticket::{Authorization, Ticket};
 use usage::{Interval, UsageName, UsageOwner};
 pub use usage::{UsageAgents, UsagePeriod, UsageTotals};
+pub use user::{Subject, User, UserCredential};
 
 pub use crate::encoding::{append, bytes};
 use crate::owner::Owner;
+use crate::principal::Principal;
 use crate::scope::{GuardScope, RunId, Scope, ScopeId};
 
 haltgate_decision::stored! {
@@ -185,6 +192,16 @@ haltgate_decision::stored! {
         210 ProxyLeases(ProxyLeases),
         /// A remembered answer.
         220 Answer(Box<Answer>),
+        /// The settings of an issuer.
+        230 Issuer(Box<Issuer>),
+        /// The revision of an issuer.
+        231 IssuerState(IssuerState),
+        /// A change to an issuer that waits for a second admin.
+        232 IssuerProposal(Box<IssuerProposal>),
+        /// A user of an issuer.
+        233 User(Box<User>),
+        /// The user that a subject is pinned to.
+        234 Subject(Subject),
     }
 }
 
@@ -369,6 +386,11 @@ tables! {
     AuditUsage() by OrganizationId: |id| Key::AuditUsage(id.clone());
     RevokedCredential() by CredentialId: |id| Key::RevokedCredential(id.clone());
     Erasure() by String: |scope| Key::Erasure(scope.clone());
+    Issuer(boxed) by Keyword: |name| Key::Issuer(name.clone());
+    IssuerState() by Keyword: |name| Key::IssuerState(name.clone());
+    IssuerProposal(boxed) by Keyword: |name| Key::IssuerProposal(name.clone());
+    User(boxed) by String: |member| Key::User(member.clone());
+    Subject() by String: |id| Key::Subject(id.clone());
 }
 
 /// Typed accessors for [`Rows`]. Each returns `None` if the row does not exist, and a [`Fault`] if
@@ -464,6 +486,13 @@ pub trait Read: Rows {
     /// Reads the hold of a call.
     fn hold(&self, session: &SessionId, number: u64) -> Result<Option<Hold>, Fault> {
         self.get(&(session.clone(), number))
+    }
+
+    /// Reads the user and the issuer of the login or console credential that a caller presented.
+    fn sign_in_of(&self, by: &Principal) -> Result<Option<Box<UserCredential>>, Fault> {
+        let Some(id) = &by.credential else { return Ok(None) };
+        let origin = self.get::<Credential>(id)?.and_then(|found| found.user);
+        Ok(origin.filter(|origin| !origin.is_personal_key))
     }
 
     /// Reads an approval.

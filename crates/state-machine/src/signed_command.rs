@@ -18,7 +18,7 @@ use crate::row::Guard;
 use crate::scope::GuardScope;
 
 /// Returns the text to sign for a command. It is `None` for commands that are never signed: those
-/// of agents and nodes, and those that only stop something.
+/// of agents, members and nodes, and those that only stop something.
 pub fn from_command(command: &Command) -> Option<AdminCommand> {
     Some(match command {
         // A drill is a self-test of the kill switch, and releases its own halt without a signature.
@@ -148,6 +148,13 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
             with_request(CommandKind::SetPriceTable, &set.request, &set.justification)
                 .with("table", set.detail())
         }
+        Command::SetIssuer(set) => {
+            let issuer = set.issuer.as_ref()?;
+            with_request(CommandKind::SetIssuer, &set.request, &set.justification)
+                .with("issuer", &set.name)
+                .with("digest", issuer.digest())
+                .with("settings", issuer.describe().join(" "))
+        }
         Command::OpenConsole(command) => open_console(command.key.map(Into::into)),
         Command::Init(_)
         | Command::Register(_)
@@ -171,6 +178,9 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::RevokeCredential(_)
         | Command::RevokeToken(_)
         | Command::ForgetAnswer(_)
+        | Command::SignIn(_)
+        | Command::SignOut(_)
+        | Command::IssuePersonalKey(_)
         | Command::TouchConsoleSession(_)
         | Command::EndConsole(_)
         | Command::RevealSecrets(_)

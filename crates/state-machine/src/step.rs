@@ -31,4 +31,5 @@ pub(crate) mod session;
 pub(crate) mod settlement;
 pub(crate) mod tree_counters;
 pub(crate) mod usage;
+pub(crate) mod user;
 pub(crate) mod verdict_audit;

@@ -7,6 +7,7 @@
 
 use haltgate_decision::{Facts, Reason, SessionId, Timestamp};
 
+use crate::credential_check::{is_issuer_current, is_trusted};
 use crate::guard::applicable_guards::GuardPath;
 use crate::principal::Principal;
 use crate::row::{Call, Credential, Fault, Read as _, Record, Revoked, Rows, Session, Ticket};
@@ -40,7 +41,7 @@ pub fn rejection_reason(
         Some((ticket, _)) if now >= ticket.expires_at => Some("ticket_expired"),
         Some(_) if start.is_over() => Some("ticket_settled"),
         Some((ticket, holder)) => (is_void(ticket, &path, session, stops.halts.epoch)
-            || is_revoked(rows, holder)?)
+            || is_revoked(rows, holder, now)?)
         .then_some("ticket_void"),
     };
     let facts = start.facts();
@@ -69,17 +70,25 @@ fn is_void(ticket: &Ticket, path: &GuardPath, session: &Session, halt_epoch: u64
 
 /// Returns whether the identity or credential that obtained a ticket is no longer valid. The check of
 /// a command's caller does not cover this, because another party redeems the ticket.
-fn is_revoked(rows: &(impl Rows + ?Sized), holder: &Principal) -> Result<bool, Fault> {
+fn is_revoked(rows: &(impl Rows + ?Sized), holder: &Principal, now: Timestamp) -> Result<bool, Fault> {
     for key in holder.revocation_keys() {
         if rows.get::<Revoked>(key)?.is_some() {
             return Ok(true);
         }
+    }
+    if let Some(issuer) = &holder.issuer
+        && !is_issuer_current(rows, issuer)?
+    {
+        return Ok(true);
     }
     let mut next = holder.credential.clone();
     while let Some(id) = next {
         let Some(credential) = rows.get::<Credential>(&id)? else {
             return Ok(true);
         };
+        if !is_trusted(rows, &credential, now)? {
+            return Ok(true);
+        }
         next = credential.issuing_key().cloned();
     }
     Ok(false)

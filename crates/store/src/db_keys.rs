@@ -13,7 +13,7 @@
 //! `state-machine` crate, which defines `Key`, documents what each table contains.
 
 use haltgate_decision::{
-    AgentId, ApprovalId, AttributeValue, BudgetName, CredentialId, GuardId, IdError, OrganizationId,
+    AgentId, ApprovalId, AttributeValue, BudgetName, CredentialId, GuardId, IdError, Keyword, OrganizationId,
     RequestId, SessionId, SessionKey, Timestamp,
 };
 use haltgate_state_machine::row::usage::{Interval, Label, UsageName, UsageOwner};
@@ -78,6 +78,14 @@ pub(crate) mod table {
     pub const PROXY_LEASES: u8 = 210;
     pub const STOPPED_RUN: u8 = 211;
     pub const ANSWER: u8 = 220;
+    pub const ISSUER: u8 = 230;
+    pub const ISSUER_STATE: u8 = 231;
+    pub const ISSUER_PROPOSAL: u8 = 232;
+    pub const USER: u8 = 233;
+    pub const SUBJECT: u8 = 234;
+    pub const USER_INDEX: u8 = 235;
+    pub const USER_CREDENTIAL_INDEX: u8 = 236;
+    pub const PERSONAL_KEY_INDEX: u8 = 237;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -229,6 +237,20 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
         Key::ProxyLeases => writer.byte(table::PROXY_LEASES),
         Key::StoppedRun(id) => writer.byte(table::STOPPED_RUN).run(id),
         Key::Answer((organization, id)) => writer.byte(table::ANSWER).text(organization.as_str()).text(id),
+        Key::Issuer(name) => writer.byte(table::ISSUER).text(name.as_str()),
+        Key::IssuerState(name) => writer.byte(table::ISSUER_STATE).text(name.as_str()),
+        Key::IssuerProposal(name) => writer.byte(table::ISSUER_PROPOSAL).text(name.as_str()),
+        Key::User(member) => writer.byte(table::USER).text(member),
+        Key::Subject(id) => writer.byte(table::SUBJECT).text(id),
+        Key::UserIndex(identity, member) => writer.byte(table::USER_INDEX).text(identity).text(member),
+        Key::UserCredentialIndex(member, id) => writer
+            .byte(table::USER_CREDENTIAL_INDEX)
+            .text(member)
+            .text(id.as_str()),
+        Key::PersonalKeyIndex(organization, id) => writer
+            .byte(table::PERSONAL_KEY_INDEX)
+            .text(organization.as_str())
+            .text(id.as_str()),
         Key::PriceFile => writer.byte(table::PRICE_FILE),
         Key::AuditUsage(organization) => writer.byte(table::AUDIT_USAGE).text(organization.as_str()),
         Key::RevokedCredential(id) => writer.byte(table::REVOKED_CREDENTIAL).text(id.as_str()),
@@ -309,6 +331,14 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::AUTHORITIES => Key::Authorities,
         table::PROXY_LEASES => Key::ProxyLeases,
         table::STOPPED_RUN => Key::StoppedRun(reader.run()?),
+        table::ISSUER => Key::Issuer(reader.keyword()?),
+        table::ISSUER_STATE => Key::IssuerState(reader.keyword()?),
+        table::ISSUER_PROPOSAL => Key::IssuerProposal(reader.keyword()?),
+        table::USER => Key::User(reader.text()?),
+        table::SUBJECT => Key::Subject(reader.text()?),
+        table::USER_INDEX => Key::UserIndex(reader.text()?, reader.text()?),
+        table::USER_CREDENTIAL_INDEX => Key::UserCredentialIndex(reader.text()?, reader.credential()?),
+        table::PERSONAL_KEY_INDEX => Key::PersonalKeyIndex(reader.organization()?, reader.credential()?),
         table::ANSWER => Key::Answer((reader.organization()?, reader.text()?)),
         table::PRICE_FILE => Key::PriceFile,
         table::AUDIT_USAGE => Key::AuditUsage(reader.organization()?),
@@ -410,6 +440,7 @@ impl Writer {
             PendingAction::Reinstatement(key) => self.byte(2).text(key),
             PendingAction::ConsoleSession(id) => self.byte(3).text(id.as_str()),
             PendingAction::Token(id) => self.byte(4).text(id.as_str()),
+            PendingAction::Issuer(name) => self.byte(6).text(name.as_str()),
             PendingAction::Answer((organization, id)) => self.byte(5).text(organization.as_str()).text(id),
         }
     }
@@ -555,6 +586,10 @@ impl Reader<'_> {
         Ok(CredentialId::parse(&self.text()?)?)
     }
 
+    fn keyword(&mut self) -> Result<Keyword, KeyError> {
+        Ok(Keyword::parse(&self.text()?)?)
+    }
+
     fn approval(&mut self) -> Result<ApprovalId, KeyError> {
         Ok(ApprovalId::parse(&self.text()?)?)
     }
@@ -629,6 +664,7 @@ impl Reader<'_> {
             3 => Ok(PendingAction::ConsoleSession(self.credential()?)),
             4 => Ok(PendingAction::Token(self.credential()?)),
             5 => Ok(PendingAction::Answer((self.organization()?, self.text()?))),
+            6 => Ok(PendingAction::Issuer(self.keyword()?)),
             _ => Err(KeyError::Malformed),
         }
     }

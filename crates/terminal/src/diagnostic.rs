@@ -96,8 +96,10 @@ impl Diagnostic for RequestError {
                 }
             },
             Code::Unimplemented => "upgrade the node to the same version as this binary",
+            // The error of a saved login includes its own advice.
+            Code::Unauthenticated if error_detail(status).is_none() => return None,
             Code::PermissionDenied | Code::Unauthenticated => {
-                "run `haltgate access pki inspect FILE` to see the identity and role in your certificate"
+                "run `haltgate whoami` to see your identity and roles"
             }
             _ => return None,
         };

@@ -11,6 +11,7 @@
 //! The `two_person` flag means that two users are needed to undo a
 //! [halt](haltgate_state_machine::row::Halt) or a revocation.
 
+pub mod account;
 pub mod answer;
 pub mod approval;
 mod ballot;
@@ -22,6 +23,7 @@ pub mod dry_run;
 pub mod effective_guard;
 pub mod guard_bundle;
 pub mod halt_text;
+pub mod issuer;
 pub mod open_call;
 pub mod policy_simulation;
 pub mod recorded_arguments;
@@ -55,6 +57,8 @@ use crate::validate::{ValidationError, bounded, id, parse_enum, reject, text_or_
 
 /// The maximum length of a reason, justification or note, in bytes.
 pub const REASON_BYTES_MAX: usize = 1_024;
+/// The maximum length of the label of an API key, in bytes.
+const LABEL_BYTES_MAX: usize = 128;
 /// The maximum length of an incident ID in bytes, which is enough for a URL.
 pub const INCIDENT_ID_BYTES_MAX: usize = 256;
 
@@ -448,8 +452,6 @@ pub fn issue_credential(
     holder: Principal,
     (id, secret): (CredentialId, Digest),
 ) -> Result<IssueCredential, ValidationError> {
-    const LABEL_BYTES_MAX: usize = 128;
-
     let attribution = crate::attribution::parse(&message.team, &message.user, &message.tags)?;
     visible_name("label", &message.label, 0, LABEL_BYTES_MAX)?;
     let mut fingerprint = Fingerprint::new("issue_credential").text(&message.identity);

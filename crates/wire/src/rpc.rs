@@ -150,18 +150,29 @@ macro_rules! rpcs {
                 IdentitiesGetAuthorities GetAuthorities   get_authorities(IdentitiesGetAuthoritiesRequest) IdentitiesGetAuthoritiesResponse READ         one
                 IdentitiesSetAuthorities SetAuthorities   set_authorities(IdentitiesSetAuthoritiesRequest) IdentitiesSetAuthoritiesResponse CLUSTER_ADMIN one
             }
+            "haltgate.admin.v1.Issuers" = admin_v1::issuers_server::{Issuers, IssuersServer}, issuers, Urgent {
+                IssuersSet            Set                 set(IssuersSetRequest)                           IssuersSetResponse            CLUSTER_ADMIN   one
+                IssuersList           List                list(IssuersListRequest)                         IssuersListResponse           CLUSTER_USERS   one
+                IssuersDelete         Delete              delete(IssuersDeleteRequest)                     IssuersDeleteResponse         CLUSTER_ADMIN   one
+            }
             "haltgate.admin.v1.Credentials" = admin_v1::credentials_server::{Credentials, CredentialsServer}, credentials, Urgent {
                 CredentialsIssue      Issue               issue(CredentialsIssueRequest)                   CredentialsIssueResponse      OPERATE         one
                 CredentialsList       List                list(CredentialsListRequest)                     CredentialsListResponse       READ            one
                 CredentialsRevoke     Revoke              revoke(CredentialsRevokeRequest)                 CredentialsRevokeResponse     OPERATE         one
-                CredentialsOpenConsole OpenConsole        open_console(CredentialsOpenConsoleRequest)      CredentialsOpenConsoleResponse READ           one
-                CredentialsLeaveConsole LeaveConsole      leave_console(CredentialsLeaveConsoleRequest)    CredentialsLeaveConsoleResponse READ          one
+                CredentialsOpenConsole OpenConsole        open_console(CredentialsOpenConsoleRequest)      CredentialsOpenConsoleResponse USE_CONSOLE    one
+                CredentialsLeaveConsole LeaveConsole      leave_console(CredentialsLeaveConsoleRequest)    CredentialsLeaveConsoleResponse USE_CONSOLE   one
                 CredentialsEndConsole EndConsole          end_console(CredentialsEndConsoleRequest)        CredentialsEndConsoleResponse OPERATE         one
             }
             "haltgate.admin.v1.Tokens" = admin_v1::tokens_server::{Tokens, TokensServer}, tokens, Urgent {
                 TokensIssue           Issue               issue(TokensIssueRequest)                        TokensIssueResponse           READ            one
                 TokensList            List                list(TokensListRequest)                          TokensListResponse            READ            one
                 TokensRevoke          Revoke              revoke(TokensRevokeRequest)                      TokensRevokeResponse          READ            one
+            }
+            "haltgate.admin.v1.Account" = admin_v1::account_server::{Account, AccountServer}, account, Call {
+                AccountGet            Get                 get(AccountGetRequest)                           AccountGetResponse            MEMBERS         one
+                AccountIssueKey       IssueKey            issue_key(AccountIssueKeyRequest)                AccountIssueKeyResponse       MEMBERS         one
+                AccountRevokeKey      RevokeKey           revoke_key(AccountRevokeKeyRequest)              AccountRevokeKeyResponse      MEMBERS         one
+                AccountSignOut        SignOut             sign_out(AccountSignOutRequest)                  AccountSignOutResponse        MEMBERS         one
             }
             "haltgate.audit.v1.Audit" = audit_v1::audit_server::{Audit, AuditServer}, audit, Urgent {
                 AuditStream           Stream              stream(AuditStreamRequest)                       AuditStreamResponse           AUDIT           many(StreamStream)
@@ -268,8 +279,11 @@ impl Rpc {
                 | Self::SessionsTerminate
                 | Self::SessionsAbortCall
                 | Self::IdentitiesRevoke
+                | Self::IssuersDelete
                 | Self::CredentialsRevoke
                 | Self::TokensRevoke
+                | Self::AccountRevokeKey
+                | Self::AccountSignOut
                 | Self::CredentialsLeaveConsole
                 | Self::CredentialsEndConsole
         )

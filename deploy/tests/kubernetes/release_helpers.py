@@ -15,12 +15,21 @@ from pathlib import Path
 import haltgate
 from support.paths import ROOT
 from support.polling import until
+from support.proxy_process import upstream_settings
 
 CHART = ROOT / "charts/haltgate"
 # The number of seconds after which a test stops waiting for a condition.
 TIMEOUT = 300
 # The address at which pods reach the servers that a test starts, in an IPv4 cluster.
 HOST_ADDRESS = "10.244.0.1"
+
+
+def proxy_values(url):
+    return {
+        "enabled": True,
+        "config": upstream_settings("openai", url=url, api_key_env="KEY"),
+        "extraEnv": [{"name": "KEY", "value": "sk-provider"}],
+    }
 
 
 def wait_for(description, condition):
@@ -115,7 +124,9 @@ class Release:
 
     def run_cron_job(self, name):
         job = f"{name}-{uuid.uuid4().hex[:6]}"
-        self.run(f"kubectl create job {job} --from=cronjob/haltgate-{name}; kubectl wait job/{job} --for=condition=Complete --timeout {TIMEOUT}s")
+        self.run(
+            f"kubectl create job {job} --from=cronjob/haltgate-{name}; kubectl wait job/{job} --for=condition=Complete --timeout {TIMEOUT}s"
+        )
 
     def members(self):
         return json.loads(self.admin("cluster members --output json"))
@@ -176,7 +187,9 @@ class Release:
         assert not failures, "\n".join(failures)
         for name, text in self.secret("haltgate-admin").items():
             self.run(f"umask 077; cat > {name}", text)
-        self.run(f"haltgate audit export --to audit.jsonl --endpoints {self.address('haltgate')}:9000 --ca ca.crt --cert tls.crt --key tls.key")
+        self.run(
+            f"haltgate audit export --to audit.jsonl --endpoints {self.address('haltgate')}:9000 --ca ca.crt --cert tls.crt --key tls.key"
+        )
         lines = map(json.loads, (self.directory / "audit.jsonl").read_text().splitlines())
         recorded = {(line["entry"].get("request_id"), line["entry"]["sequence"]) for line in lines if "entry" in line}
         assert not allowed.items() - recorded

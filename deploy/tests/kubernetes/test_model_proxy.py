@@ -13,7 +13,7 @@ import pytest
 from support.model_server import ModelServer, Reply
 from support.proxy_process import headers, model_request, read_rest, upstream_settings
 
-from release_helpers import CHART, HOST_ADDRESS, ROOT, TIMEOUT, repeating, wait_for
+from release_helpers import CHART, HOST_ADDRESS, ROOT, TIMEOUT, proxy_values, repeating, wait_for
 
 pytestmark = pytest.mark.suite("kubernetes")
 
@@ -24,18 +24,10 @@ USAGE = {"input_tokens": 400, "output_tokens": 900}
 CALL_COST = Decimal("0.01")
 # A node configuration that refers to a file from a Secret.
 NODE_CONFIG = """
-[console]
-url = "https://haltgate.example"
-[console.oidc]
-issuer = "https://id.example"
-client_id = "haltgate"
+[[issuer_connections]]
+url = "https://id.example"
 client_secret_file = "KEY"
-claims = { organization = "org", role = "role", name = "login" }
 """
-
-
-def proxy_values(url):
-    return {"enabled": True, "config": upstream_settings("openai", url=url, api_key_env="KEY"), "extraEnv": [{"name": "KEY", "value": "sk-provider"}]}
 
 
 def model_client(release, key):
@@ -79,7 +71,8 @@ def test_long_streams_survive_an_upgrade_of_proxies_and_nodes(release):
 
 def test_autoscaled_proxies_serve_the_example_agent_after_a_renewal(release, request):
     with ModelServer("Hello.", (HOST_ADDRESS, 0)) as server:
-        release.helm(replicas=1, proxy=proxy_values(server.openai_url) | {"autoscaling": {"enabled": True}})
+        identity = {"namespaces": ["agents"], "organization": "acme"}
+        release.helm(replicas=1, workloadIdentity=identity, proxy=proxy_values(server.openai_url) | {"autoscaling": {"enabled": True}})
         wait_for("the autoscaler's minimum", lambda: release.get("deploy/haltgate-proxy")["status"].get("readyReplicas") == 2)
         addresses = [pod["status"]["podIP"] for pod in release.pods("proxy")]
 
@@ -90,12 +83,18 @@ def test_autoscaled_proxies_serve_the_example_agent_after_a_renewal(release, req
         release.run_cron_job("certificates")
         wait_for("all proxies to serve new certificates", lambda: not before & served())
 
-        # This cluster cannot pull the agent's image, so the test uses the agent's key itself.
+        # This cluster cannot pull the agent's image, so the test uses the agent's token itself.
         (release.directory / "deploy").symlink_to(ROOT / "deploy")
         request.addfinalizer(lambda: release.attempt("kubectl delete namespace agents"))
         release.admin("budget set total 1000 --org acme")
         release.follow("docs/operations/kubernetes.md", "Prevent agents from bypassing the proxy")
-        assert "Hello." in model_client(release, release.secret("haltgate-key -n agents")["key"])()
+        send = model_client(release, release.run("kubectl -n agents create token default --audience haltgate").strip())
+        assert "Hello." in send()
+
+        # A new controller does not undo an admin's deletion of the issuer.
+        release.admin("access issuer delete helm-chart")
+        release.run(f"kubectl rollout restart deploy/haltgate-controller; kubectl rollout status deploy/haltgate-controller --timeout {TIMEOUT}s")
+        assert "Hello." not in send()
 
 
 def test_subchart_uses_secrets_of_the_same_release(release):
@@ -110,7 +109,12 @@ def test_subchart_uses_secrets_of_the_same_release(release):
     for name, content in {
         "Chart.yaml": {"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": [dependency]},
         "values.yaml": {"haltgate": values},
-        "templates/keys.yaml": {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "haltgate-keys"}, "stringData": {"KEY": "sk-provider"}},
+        "templates/keys.yaml": {
+            "apiVersion": "v1",
+            "kind": "Secret",
+            "metadata": {"name": "haltgate-keys"},
+            "stringData": {"KEY": "sk-provider"},
+        },
     }.items():
         (parent / name).write_text(json.dumps(content))
 

@@ -64,6 +64,7 @@ class AsyncHaltgate:
         endpoints: str | Sequence[str],
         *,
         api_key: str | None = None,
+        api_key_file: StrPath | None = None,
         cert: StrPath | None = None,
         key: StrPath | None = None,
         ca: StrPath | None = None,
@@ -73,7 +74,14 @@ class AsyncHaltgate:
         """Creates a client. The arguments and exceptions are those of `Haltgate`."""
         # A synchronous client holds the settings and does the work of the background threads.
         self._transport = Haltgate(
-            endpoints, api_key=api_key, cert=cert, key=key, ca=ca, timeout=timeout, journal=journal
+            endpoints,
+            api_key=api_key,
+            api_key_file=api_key_file,
+            cert=cert,
+            key=key,
+            ca=ca,
+            timeout=timeout,
+            journal=journal,
         )
         self._idle: dict[asyncio.AbstractEventLoop, dict[Endpoint, list[_AsyncConnection]]] = {}
 
@@ -319,7 +327,7 @@ class _AsyncConnection:
     def __init__(self, endpoint: Endpoint, credentials: Credentials) -> None:
         self._endpoint = endpoint
         self.tls = credentials.tls()
-        self.http = HttpProtocol(endpoint, credentials.headers)
+        self.http = HttpProtocol(endpoint, credentials.api_key)
         self.address: Address | None = None
 
     async def open(self, route: Route | None, timeout: float) -> None:

@@ -21,6 +21,7 @@ from haltgate._params import encode_params
 from haltgate._proposal import Proposal, proposal_fields
 from haltgate._session import BaseCall, BaseSession, call_fields
 from haltgate._ticket import redeem_ticket
+from haltgate._transport.api_key import ApiKey
 from haltgate._transport.blocking import Transport
 from haltgate._transport.client_logic import Cluster, Money, Wait, parse_wait, run_limits
 from haltgate._transport.http import Credentials, StrPath, log
@@ -44,6 +45,7 @@ class Haltgate(Transport):
         endpoints: str | Sequence[str],
         *,
         api_key: str | None = None,
+        api_key_file: StrPath | None = None,
         cert: StrPath | None = None,
         key: StrPath | None = None,
         ca: StrPath | None = None,
@@ -53,13 +55,15 @@ class Haltgate(Transport):
         """Creates a client. Connections are opened when they are first needed.
 
         The client uses the proxy in `HTTPS_PROXY`, except for the hosts in `NO_PROXY`. It loads
-        `cert`, `key` and `ca` again whenever the files change.
+        `api_key_file`, `cert`, `key` and `ca` again whenever the files change.
 
         Args:
             endpoints: The URLs of the nodes, as a sequence or a comma-separated string. Each is
                 `https://HOST:PORT`, or `unix:///PATH` for a node's Unix socket.
-            api_key: The agent's API key. Either `api_key` or `cert` is required, and a Unix socket
-                requires `api_key`.
+            api_key: The agent's API key, or a JWT of a trusted issuer. A client needs `api_key`,
+                `api_key_file` or `cert`. A Unix socket cannot use `cert`.
+            api_key_file: The path of a file that contains the API key or the JWT. If the JWT has
+                expired, requests are retried as during an outage, until the file has a new one.
             cert: The path of a PEM client certificate.
             key: The path of the client certificate's private key, which must not be encrypted.
             ca: The path of the PEM certificate of the CA that issued the nodes' certificates. The
@@ -77,8 +81,9 @@ class Haltgate(Transport):
             OSError: A certificate or key cannot be loaded, or the journal cannot be created.
         """
         cluster = Cluster(endpoints, timeout)
-        credentials = Credentials(api_key, cert, key, ca)
-        if not api_key and any(endpoint.socket for endpoint in cluster.endpoints):
+        bearer = ApiKey(api_key, api_key_file) if api_key or api_key_file else None
+        credentials = Credentials(bearer, cert, key, ca)
+        if not bearer and any(endpoint.socket for endpoint in cluster.endpoints):
             raise ValueError("a unix:// endpoint requires api_key, because it does not use TLS")
         super().__init__(cluster, credentials, journal)
 
@@ -87,8 +92,9 @@ class Haltgate(Transport):
         """Creates a client from environment variables.
 
         `HALTGATE_URL` lists the endpoints, and `HALTGATE_CA` is the path of the CA certificate.
-        The client authenticates with `HALTGATE_API_KEY` if it is set, and otherwise with
-        `HALTGATE_CERT` and `HALTGATE_KEY`. The arguments are those of the constructor.
+        The client authenticates with the first that is set of `HALTGATE_API_KEY`,
+        `HALTGATE_API_KEY_FILE`, and `HALTGATE_CERT` with `HALTGATE_KEY`. The arguments are those of
+        the constructor.
 
         Raises:
             ValueError: `HALTGATE_URL` is not set, or a variable is invalid.
@@ -331,11 +337,15 @@ def options_from_env() -> dict[str, Any]:
         )
     variables = {
         "api_key": "HALTGATE_API_KEY",
+        "api_key_file": "HALTGATE_API_KEY_FILE",
         "cert": "HALTGATE_CERT",
         "key": "HALTGATE_KEY",
         "ca": "HALTGATE_CA",
     }
     if os.environ.get("HALTGATE_API_KEY"):
+        # A delegated worker must use its own key, even if it inherits its parent's variable.
+        del variables["api_key_file"]
+    if os.environ.get("HALTGATE_API_KEY") or os.environ.get("HALTGATE_API_KEY_FILE"):
         # The same shell may have an operator's certificate set for the CLI. The agent must not
         # present that certificate.
         del variables["cert"], variables["key"]

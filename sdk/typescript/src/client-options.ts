@@ -2,8 +2,10 @@
 export interface HaltgateOptions {
   /** The URLs of the nodes, as an array or separated by commas: `https://…` or `unix:///PATH`. */
   endpoints: string | readonly string[];
-  /** The agent's API key. Either this or `cert` is required, and a Unix socket requires this. */
+  /** The agent's API key, or a JWT of a trusted issuer. The alternatives are a file and `cert`. */
   apiKey?: string | undefined;
+  /** The path of a file that contains the API key or the JWT. It is read for each request. */
+  apiKeyFile?: string | undefined;
   /** The CA certificate of the nodes, as a path or PEM text. The default is Node's trust store. */
   ca?: string | undefined;
   /** The client certificate, as a path or PEM text. */

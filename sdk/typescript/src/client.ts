@@ -7,7 +7,7 @@ import { Session, type SessionOptions } from "./session.js";
 import { redeemTicket } from "./ticket.js";
 import { Transport } from "./transport.js";
 
-const OPTIONS = ["endpoints", "apiKey", "ca", "cert", "key", "timeoutMs", "fetch"];
+const OPTIONS = ["endpoints", "apiKey", "apiKeyFile", "ca", "cert", "key", "timeoutMs", "fetch"];
 
 /**
  * A client for a Haltgate cluster. Create one, and keep it for the life of the process.
@@ -35,8 +35,8 @@ export class Haltgate {
    * Creates a client from environment variables. It never starts a private node.
    *
    * `HALTGATE_URL` lists the endpoints, and `HALTGATE_CA` is the path of the CA certificate. The
-   * client authenticates with `HALTGATE_API_KEY` if it is set, and otherwise with `HALTGATE_CERT`
-   * and `HALTGATE_KEY`.
+   * client authenticates with the first that is set of `HALTGATE_API_KEY`, `HALTGATE_API_KEY_FILE`,
+   * and `HALTGATE_CERT` with `HALTGATE_KEY`.
    */
   static fromEnv(options: Pick<HaltgateOptions, "timeoutMs" | "fetch"> = {}): Haltgate {
     const { env } = process;
@@ -44,9 +44,12 @@ export class Haltgate {
       throw new Error("HALTGATE_URL is not set; set it to a node's URL, such as https://HOST:8443");
     }
     // The same shell may have an operator's certificate set, which the agent must not present.
+    // A delegated worker must use its own key, even if it inherits its parent's key file.
     const credentials = env.HALTGATE_API_KEY
       ? { apiKey: env.HALTGATE_API_KEY }
-      : { cert: env.HALTGATE_CERT, key: env.HALTGATE_KEY };
+      : env.HALTGATE_API_KEY_FILE
+        ? { apiKeyFile: env.HALTGATE_API_KEY_FILE }
+        : { cert: env.HALTGATE_CERT, key: env.HALTGATE_KEY };
     const endpoints = env.HALTGATE_URL;
     return new Haltgate({ endpoints, ca: env.HALTGATE_CA, ...credentials, ...options });
   }

@@ -17,6 +17,7 @@ import { isIP, type Socket } from "node:net";
 import { resolve } from "node:path";
 import tls from "node:tls";
 import { Agent, buildConnector, type Dispatcher, EnvHttpProxyAgent, fetch, Pool } from "undici";
+import { ApiKey } from "./api-key.js";
 import type { HaltgateOptions } from "./client-options.js";
 import { warn } from "./errors.js";
 
@@ -49,6 +50,8 @@ export interface HttpRequest {
   body?: string;
   /** Whether the response can take long, so that it must not occupy a shared connection. */
   isLong?: boolean;
+  /** The API key to send. The default is the current one. */
+  apiKey?: string | undefined;
   /** Additional headers for this request. */
   headers?: Record<string, string>;
 }
@@ -57,7 +60,7 @@ export interface HttpRequest {
 export class Connections {
   readonly endpoints: Endpoint[];
   readonly hasCustomFetch: boolean;
-  readonly headers: Record<string, string> = { "content-type": "application/json" };
+  apiKey: ApiKey | undefined;
   /** The ALPN protocols, which include the fleet label that docs/reference/http.md defines. */
   readonly #protocols: string[];
   /** The current contents of the certificate files. */
@@ -68,25 +71,22 @@ export class Connections {
   #loadedAt = performance.now();
 
   constructor(options: HaltgateOptions) {
-    const { endpoints = [], apiKey, cert } = options;
+    const { endpoints = [], apiKey, apiKeyFile, cert } = options;
     this.endpoints = (typeof endpoints === "string" ? endpoints.split(",") : endpoints).map(parse);
     if (this.endpoints.length === 0) {
       throw new TypeError("no endpoints: pass at least one, such as https://haltgate.example:8443");
     }
-    if (apiKey) {
-      if (!/^[!-~]+$/.test(apiKey)) {
-        throw new TypeError("invalid apiKey: expected printable ASCII characters without spaces");
-      }
-      this.headers.authorization = `Bearer ${apiKey}`;
+    if (apiKey || apiKeyFile) {
+      this.apiKey = new ApiKey(apiKey, apiKeyFile);
     } else if (!cert) {
       throw new TypeError(
-        "no credentials: pass apiKey, or cert and key; " +
+        "no credentials: pass apiKey, apiKeyFile, or cert and key; " +
           "create an API key with `haltgate access api-key issue`",
       );
     } else if (this.endpoints.some((endpoint) => endpoint.socketPath)) {
       throw new TypeError("a unix:// endpoint requires apiKey, because it does not use TLS");
     }
-    const hash = createHash("sha256").update(apiKey || String(Math.random()));
+    const hash = createHash("sha256").update(this.apiKey?.fleetSecret() ?? String(Math.random()));
     this.#protocols = ["http/1.1", `haltgate-${hash.digest("hex").slice(0, 8)}`];
     for (const [name, source] of Object.entries({
       ca: options.ca,
@@ -101,9 +101,15 @@ export class Connections {
     this.#fetch = options.fetch ?? (fetch as unknown as typeof globalThis.fetch);
   }
 
+  /** Returns the headers that every request has. */
+  headers(apiKey = this.apiKey?.current()): Record<string, string> {
+    const headers = { "content-type": "application/json" };
+    return apiKey ? { ...headers, authorization: `Bearer ${apiKey}` } : headers;
+  }
+
   /** Sends a request once. `onSend` is called when a connection is ready for it. */
   fetch(endpoint: Endpoint, request: HttpRequest, signal: AbortSignal, onSend = () => {}) {
-    const headers = { ...this.headers, ...request.headers };
+    const headers = { ...this.headers(request.apiKey), ...request.headers };
     if (request.id) headers["idempotency-key"] = request.id;
     const { method, body } = request;
     // A redirect is never followed. Cloudflare Workers do not support the value `error`.

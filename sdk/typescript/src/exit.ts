@@ -20,6 +20,7 @@ const post = ({ origin, socketPath }, { path, body }) => new Promise((resolve) =
   (socketPath ? http : https)
     .request(origin + path, { ...options, socketPath, signal }, (response) => {
       const status = response.resume().statusCode;
+      if (status === 401) process.exit(1);
       resolve(status < 500 && status !== 408 && status !== 429);
     })
     .on("error", () => resolve(false))
@@ -50,7 +51,8 @@ export function sendBlocking(
   if (connections.hasCustomFetch || !/^node(js|\.exe)?$/.test(basename(process.execPath))) {
     return false;
   }
-  const { endpoints, headers, pem } = connections;
+  const { endpoints, pem } = connections;
+  const headers = connections.headers();
   const child = spawnSync(process.execPath, ["--input-type=commonjs", "--eval", PROGRAM], {
     // The credentials go through a pipe, because other users can read a command line.
     input: JSON.stringify({ endpoints, headers, pem, requests, idleMs }),

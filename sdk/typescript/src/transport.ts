@@ -187,7 +187,13 @@ export class Transport {
     let sentAt = performance.now();
     let unreported = request.longPollMs ? 0 : Math.min(this.#unanswered, MAX_UNANSWERED_CALLS);
     this.#unanswered -= unreported;
-    const outgoing = { ...request, headers: { [UNANSWERED_HEADER]: String(unreported) } };
+    const { apiKey } = this.connections;
+    const sentKey = apiKey?.current();
+    const outgoing = {
+      ...request,
+      apiKey: sentKey,
+      headers: { [UNANSWERED_HEADER]: String(unreported) },
+    };
     const exchange = async () => {
       const response = await this.connections.fetch(endpoint, outgoing, controller.signal, () => {
         if (request.counts) request.counts.sent++;
@@ -203,7 +209,8 @@ export class Transport {
       // A timer cannot fire while the process is suspended or busy, but the response still ages.
       if (performance.now() > clock.expiresAt) throw new Error(TIMED_OUT);
       if (response.headers.has(NOT_LEADER_HEADER)) this.#searchForLeader();
-      const body = parseResponse(response, text);
+      const hasOutdatedKey = response.status === 401 && apiKey?.isOutdated(sentKey!);
+      const body = parseResponse(response, text, hasOutdatedKey);
       const isVerdict = /\/(calls|redeem)$/.test(request.path);
       const canStartTool = isVerdict && body.verdict !== "DENY" && body.verdict !== "HITL";
       if (canStartTool && performance.now() - sentAt > this.#maxVerdictAgeMs)
@@ -287,7 +294,7 @@ async function readText(response: Response): Promise<string> {
 }
 
 /** Returns the body of a successful response. Throws `Unavailable` for a permanent error. */
-function parseResponse(response: Response, text: string): JsonObject {
+function parseResponse(response: Response, text: string, hasOutdatedKey = false): JsonObject {
   const { status } = response;
   let body: JsonObject | undefined;
   try {
@@ -302,7 +309,8 @@ function parseResponse(response: Response, text: string): JsonObject {
   }
   const code = typeof body?.code === "string" ? body.code : "daemon_unavailable";
   const detail = typeof body?.detail === "string" ? body.detail : `HTTP status ${status}`;
-  // Request Timeout (408) and Too Many Requests (429) are the only retryable client errors.
+  if (hasOutdatedKey) throw new Error(`${detail}; check that the API key file is being renewed`);
+  // Request Timeout (408) and Too Many Requests (429) are the only other retryable client errors.
   // BUDGET_HELD also has status 429, but a model call waits for it with its own schedule.
   if (code === "BUDGET_HELD" || (status >= 400 && status < 500 && ![408, 429].includes(status))) {
     throw unavailable(code, detail);

@@ -17,6 +17,7 @@ from uuid import uuid4
 
 from support import mcp_harness, sidecar_process
 from support.cluster import DevNode
+from support.issuer import MockIssuer
 from support.model_server import ModelServer, Reply, ToolCall
 from support.paths import BINARY
 from support.polling import until
@@ -35,6 +36,7 @@ class Services:
     model: ModelServer
     proxy: ProxyProcess
     threads: ThreadPoolExecutor
+    issuer: MockIssuer
 
 
 class CallPath(ABC):
@@ -42,16 +44,24 @@ class CallPath(ABC):
 
     child = ""
     """The child session that makes the calls, if there is one."""
+    attributes: tuple[str, ...] = ("team", "user", "tag:project")
+    """The attributes that the credential sets to the agent's name."""
 
     def __init__(self, services: Services, cleanup: ExitStack, directory: Path) -> None:
         self.services, self.node = services, services.node
         self.cleanup, self.directory = cleanup, directory
         self.name = uuid4().hex
         self.scope = f"org/acme/agent/{self.name}"
-        attributes = [f"--{option}={self.name}" for option in ("team", "user", "tag=project")]
-        self.key = self.node.cli("access", "api-key", "issue", self.scope, *attributes)["key"]
+        self.key = self.new_key()
         self.environment = {"HALTGATE_URL": self.node.local_url, "HALTGATE_API_KEY": self.key}
         self.connect()
+
+    def new_key(self) -> str:
+        options = [f"--{name.replace(':', '=')}={self.name}" for name in self.attributes]
+        return str(self.node.cli("access", "api-key", "issue", self.scope, *options)["key"])
+
+    def revoke_key(self) -> None:
+        self.node.cli("access", "api-key", "revoke", self.key.split("_")[1], "--reason=test")
 
     def connect(self) -> None:
         """Starts the processes that the path needs."""

@@ -16,12 +16,14 @@ from pathlib import Path
 
 import pytest
 from support.cluster import DEFAULT_HOLD, DevNode
+from support.issuer import MockIssuer
 from support.model_server import ModelServer
 from support.polling import until
 from support.proxy_process import ProxyProcess
 
 from e2e.guarantees import call_paths as paths
 from e2e.guarantees.call_paths import CallPath, Services
+from e2e.guarantees.credentials import Jwt, PersonalKey, combine, delete_issuer, trust_issuer
 
 pytestmark = pytest.mark.starts_first
 
@@ -78,7 +80,11 @@ def trip_breaker(path: CallPath) -> None:
 
 
 def revoke_key(path: CallPath) -> None:
-    path.node.cli("access", "api-key", "revoke", path.key.split("_")[1], REASON)
+    path.revoke_key()
+
+
+def revoke_user(path: CallPath) -> None:
+    path.node.cli("access", "identity", "revoke", f"org/acme/member/{path.name}", REASON)
 
 
 def track_outcomes(path: CallPath) -> None:
@@ -131,8 +137,8 @@ def one_charge_per_call(path: CallPath) -> None:
 def charge_is_attributed(path: CallPath) -> None:
     assert path.run("order-7")
     on_session("terminate")(path)
-    (row,) = path.node.cli("usage", path.scope, "--by=team,user,tag:project")
-    assert [row["team"], row["user"], row["tag:project"]] == [path.name] * 3
+    (row,) = path.node.cli("usage", path.scope, f"--by={','.join(path.attributes)}")
+    assert {row[name] for name in path.attributes} == {path.name}
     assert float(row["cost"]) > 0
 
 
@@ -201,6 +207,12 @@ GUARANTEES: dict[str, Action] = {
     ),
     "tenant_shadow_mode": tenant_shadow_mode_lifts_nothing_of_the_cluster,
 }
+ISSUER_PATHS = {
+    "jwt": combine(Jwt, paths.Retry),
+    "jwt_llm_proxy": combine(Jwt, paths.LlmProxy),
+    "personal_key": combine(PersonalKey, paths.Retry),
+    "personal_key_llm_proxy": combine(PersonalKey, paths.LlmProxy),
+}
 PATHS: dict[str, type[CallPath]] = {
     "grpc": paths.Grpc,
     "http": paths.Http,
@@ -214,6 +226,7 @@ PATHS: dict[str, type[CallPath]] = {
     "sidecar": paths.Sidecar,
     "litellm": paths.LiteLlm,
     "authzen": paths.AuthZen,
+    **ISSUER_PATHS,
 }
 NOT_APPLICABLE = {
     **{
@@ -229,14 +242,17 @@ NOT_APPLICABLE = {
 
 @pytest.fixture(scope="module")
 def services() -> Iterator[Services]:
-    node = DevNode()
-    with ThreadPoolExecutor() as threads, node, ModelServer() as model:
+    issuer = MockIssuer()
+    node = DevNode(issuer.node_settings)
+    with issuer, ThreadPoolExecutor() as threads, node, ModelServer() as model:
         node.set_budget("org/acme", "unlimited")
         node.put_guard(GUARD)
+        for name in "workloads", "people":
+            trust_issuer(node, issuer, name)
         # A new node rejects its own tickets until it has registered its signing key.
         until(lambda: node.cli("audit", "key", "list"))
         with ProxyProcess(node.url, node.ca, model.url) as proxy:
-            yield Services(node, model, proxy, threads)
+            yield Services(node, model, proxy, threads, issuer)
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -246,6 +262,49 @@ def test_guarantee_holds(services: Services, tmp_path: Path, guarantee: str, pat
         pytest.skip(f"not applicable: {reason}")
     with ExitStack() as cleanup:
         GUARANTEES[guarantee](PATHS[path](services, cleanup, tmp_path))
+
+
+@pytest.mark.parametrize("kind", [paths.Retry, paths.Ticket, paths.DelegatedWorker])
+@pytest.mark.parametrize(
+    ("credential", "revoke"),
+    [
+        (Jwt, revoke_key),
+        (PersonalKey, revoke_key),
+        (PersonalKey, revoke_user),
+        (PersonalKey, lambda path: delete_issuer(path, "people")),
+    ],
+)
+def test_revocation_reaches_what_a_credential_obtained(
+    services: Services,
+    tmp_path: Path,
+    credential: type[CallPath],
+    revoke: Action,
+    kind: type[CallPath],
+) -> None:
+    with ExitStack() as cleanup:
+        path = combine(credential, kind)(services, cleanup, tmp_path)
+        assert path.run("first")
+        stops_run(revoke)(path)
+
+
+@pytest.mark.parametrize("name", ISSUER_PATHS)
+@pytest.mark.parametrize("stop", ["none", "budget", "halt", "breaker"])
+def test_new_credential_resets_nothing(
+    services: Services, tmp_path: Path, stop: str, name: str
+) -> None:
+    with ExitStack() as cleanup:
+        path = ISSUER_PATHS[name](services, cleanup, tmp_path)
+        path.track_spend()
+        assert path.run("first")
+        if stop == "budget":
+            # This covers one call, but not two.
+            path.node.set_budget(path.scope, str(DEFAULT_HOLD * 3 / 2))
+        elif stop == "halt":
+            halt(path, f"session/{path.session()}")
+        elif stop == "breaker":
+            trip_breaker(path)
+        path.key = path.new_key()
+        assert path.run("second") == (stop == "none")
 
 
 def test_report_survives_a_restart_of_the_sidecar(services: Services, tmp_path: Path) -> None:

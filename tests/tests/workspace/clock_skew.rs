@@ -255,6 +255,7 @@ async fn agent(mut client: Client) -> SimResult {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     };
     let fund = Command::ChangeBudget(ChangeBudget {
         by: Principal {
@@ -266,6 +267,7 @@ async fn agent(mut client: Client) -> SimResult {
             certificate_keys: None,
             proxy: None,
             attribution: None,
+            issuer: None,
         },
         target: "org/acme/budget/total".parse()?,
         action: BudgetAction::Set(Box::new(BudgetSettings {

@@ -9,7 +9,7 @@ use crate::module_graph::{self, Graph, cycles};
 /// The layers of the state machine, lowest first. A module may not use one in a later layer.
 const LAYERS: &[&[&str]] = &[
     &["encoding", "scope", "principal", "owner", "event"],
-    &["row", "row_steps"],
+    &["row", "row_steps", "credential_check"],
     &["command", "work_limit", "version", "signed_command"],
     &["row_overlay", "session_tree", "attribution", "guard", "budget"],
     &[

@@ -237,6 +237,7 @@ fn principal(name: &str) -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 

@@ -133,7 +133,15 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "local-node",
         &[
-            "terminal", "server", "console", "http-api", "client", "logging", "wire", "decision",
+            "terminal",
+            "server",
+            "console",
+            "http-api",
+            "client",
+            "http-client",
+            "logging",
+            "wire",
+            "decision",
         ],
     ),
     (

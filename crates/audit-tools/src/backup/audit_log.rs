@@ -84,7 +84,7 @@ async fn copy_range(
         from_sequence: gap.from,
         ..Default::default()
     };
-    let mut items = remote.subscribe(request).await?;
+    let mut items = remote.audit_stream(request).await?;
     let bar = progress::entries("Copying the audit log", gap.count());
     let (mut segment, mut unsealed) = (Segment::default(), VecDeque::new());
     let (mut received, mut sealed) = (gap.from.saturating_sub(1), 0);

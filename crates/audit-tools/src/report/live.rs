@@ -77,7 +77,7 @@ async fn read(
     until: u64,
     mut visit: impl FnMut(&AuditEntry) -> Result<(), ToolError>,
 ) -> Result<u64, ToolError> {
-    let mut items = remote.subscribe(request).await?;
+    let mut items = remote.audit_stream(request).await?;
     while let Some(response) = items.message().await? {
         match response.item {
             Some(Item::Entry(message)) => visit(&message)?,

@@ -18,6 +18,9 @@ pub enum Access {
     /// Issue, list and revoke service tokens for the HTTP admin API.
     #[command(subcommand, after_help = examples!["haltgate access token issue pager --halts-only"])]
     Token(Token),
+    /// Trust identity providers, so that workloads and people need no API keys or certificates.
+    #[command(subcommand, after_help = examples!["haltgate access issuer set company company.toml"])]
+    Issuer(IssuerCommand),
     /// Revoke and reinstate identities and certificates.
     #[command(subcommand, after_help = examples!["haltgate access identity revoke org/acme/operator/olga --reason 'lost laptop'"])]
     Identity(Identity),
@@ -33,6 +36,53 @@ pub enum Access {
     /// budget on their behalf.
     #[command(subcommand, after_help = examples!["haltgate access command-signing show"])]
     CommandSigning(CommandSigning),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum IssuerCommand {
+    /// Add an issuer, or replace its settings.
+    ///
+    /// If the change could grant a role, the command exits with status 3 until a second cluster
+    /// admin sends the same settings. See docs/reference/issuers.md.
+    #[command(after_help = examples!["haltgate access issuer set company company.toml"])]
+    Set {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// Name of the issuer.
+        name: String,
+        /// File with the settings in TOML, or `-` for standard input.
+        file: PathBuf,
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+    /// List the issuers.
+    #[command(after_help = examples!["haltgate access issuer list"])]
+    List(RemoteArgs),
+    /// Print the settings of an issuer in the format that `set` accepts.
+    #[command(after_help = examples!["haltgate access issuer show company"])]
+    Show {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// Name of the issuer.
+        name: String,
+        /// Print the settings that wait for a second admin.
+        #[arg(long)]
+        pending: bool,
+    },
+    /// Delete an issuer.
+    ///
+    /// Its tokens stop working, and so do the logins and personal keys of its users.
+    #[command(after_help = examples!["haltgate access issuer delete company"])]
+    Delete {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// Name of the issuer.
+        name: String,
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -55,11 +105,13 @@ pub enum ApiKey {
         /// Key ID, as shown by `haltgate access api-key list`. It is also the part of the key
         /// between `hg_` and the next `_`.
         id: String,
-        /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT")]
-        reason: String,
+        /// Reason to record in the audit log. It is not needed for your own personal keys.
+        #[arg(long, value_name = "TEXT", required_unless_present = "login")]
+        reason: Option<String>,
     },
     /// List the valid API keys, without their secrets.
+    ///
+    /// If you have signed in and have no role, this lists your personal keys.
     #[command(after_help = examples!["haltgate access api-key list"])]
     List(RemoteArgs),
 }
@@ -69,18 +121,20 @@ pub struct IssueApiKey {
     #[command(flatten)]
     pub remote: RemoteArgs,
     /// Identity that the key authenticates: `org/ORG/agent/AGENT` or `org/ORG/sidecar/NAME`.
-    pub identity: String,
+    /// Omit it to issue a personal key, which needs `haltgate login`.
+    #[arg(required_unless_present = "login")]
+    pub identity: Option<String>,
     /// Comma-separated agents that a sidecar may act as. A trailing `*` matches any suffix.
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',', requires = "identity")]
     pub agents: Vec<String>,
     /// Team to which the key's calls are attributed.
-    #[arg(long)]
+    #[arg(long, requires = "identity")]
     pub team: Option<String>,
     /// User to whom the key's calls are attributed, such as an email address.
-    #[arg(long)]
+    #[arg(long, requires = "identity")]
     pub user: Option<String>,
     /// Tag for all of the key's calls, which a caller cannot override. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair, requires = "identity")]
     pub tag: Vec<(String, String)>,
     /// Description to show in the list of keys.
     #[arg(long, value_name = "TEXT")]
@@ -90,7 +144,7 @@ pub struct IssueApiKey {
     pub ttl: Duration,
     /// Let the key open shared sessions, which are exempt from loop detection. Use this for a
     /// gateway that cannot tell runs apart, such as an AuthZEN client.
-    #[arg(long)]
+    #[arg(long, requires = "identity")]
     pub shared_sessions: bool,
 }
 

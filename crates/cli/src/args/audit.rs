@@ -431,9 +431,7 @@ pub struct Explain {
 /// Makes the certificate options unnecessary with any of `inputs`, which need no connection.
 fn make_credentials_optional_with(inputs: &'static [&'static str]) -> impl Fn(Arg) -> Arg {
     move |arg| match arg.get_id().as_str() {
-        "ca" | "cert" | "key" => arg
-            .required(false)
-            .required_unless_present_any(inputs.iter().copied()),
+        "ca" | "cert" | "key" => arg.required_unless_present_any(inputs.iter().copied()),
         _ => arg,
     }
 }

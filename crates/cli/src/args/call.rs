@@ -1,11 +1,13 @@
 //! Arguments of `call`.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use haltgate_local_node::saved_login::SavedLogin;
 
-use super::{DirectoryArgs, ModelUsageArgs, parse_duration, parse_pair};
+use super::{DirectoryArgs, ModelUsageArgs, parse_duration, parse_login, parse_pair};
 
 #[derive(Debug, Args)]
 pub struct Call {
@@ -82,6 +84,9 @@ pub struct CallConnection {
     /// Private key of the agent's certificate (PEM).
     #[arg(long, env = "HALTGATE_KEY", value_name = "FILE")]
     pub key: Option<PathBuf>,
+    /// URL of the saved login to use instead of a certificate.
+    #[arg(long, hide = true, value_parser = parse_login)]
+    pub login: Option<Arc<SavedLogin>>,
     /// Timeout for each request, such as `10s` or `250ms`.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub timeout: Duration,

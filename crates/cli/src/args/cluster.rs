@@ -1,11 +1,13 @@
 //! Arguments of the commands that run and administer a cluster.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use haltgate_local_node::saved_login::SavedLogin;
 
-use super::{CONNECTION_HEADING, RemoteArgs, parse_duration};
+use super::{CONNECTION_HEADING, RemoteArgs, parse_duration, parse_login};
 
 #[derive(Debug, Subcommand)]
 pub enum Cluster {
@@ -167,6 +169,9 @@ pub struct StatusCheck {
     /// Private key of your client certificate (PEM).
     #[arg(long, env = "HALTGATE_KEY", value_name = "FILE", help_heading = CONNECTION_HEADING)]
     pub key: Option<PathBuf>,
+    /// URL of the saved login to use instead of a certificate.
+    #[arg(long, hide = true, value_parser = parse_login)]
+    pub login: Option<Arc<SavedLogin>>,
     /// Timeout for each request, such as `10s` or `250ms`.
     #[arg(long, value_name = "DURATION", help_heading = CONNECTION_HEADING)]
     #[arg(default_value = "10s", value_parser = parse_duration)]

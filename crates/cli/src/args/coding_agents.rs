@@ -66,7 +66,7 @@ pub struct AgentConnectionArgs {
     /// The default is the local node, which is started if necessary.
     #[arg(long, env = "HALTGATE_URL", value_delimiter = ',', help_heading = CONNECTION_HEADING)]
     pub url: Vec<String>,
-    /// CA certificates for verifying the nodes (PEM). Not needed for a Unix socket.
+    /// CA certificates for verifying the nodes (PEM). The default is the system's.
     #[arg(long, env = "HALTGATE_CA", value_name = "FILE", help_heading = CONNECTION_HEADING)]
     pub ca: Option<PathBuf>,
     /// The agent's API key, from `haltgate access api-key issue`.
@@ -76,6 +76,9 @@ pub struct AgentConnectionArgs {
     /// File that contains the agent's API key. It takes precedence over `--api-key`.
     #[arg(long, env = "HALTGATE_API_KEY_FILE", value_name = "FILE", help_heading = CONNECTION_HEADING)]
     pub api_key_file: Option<PathBuf>,
+    /// Use the agent key that `haltgate login URL` has saved, instead of the other connection options.
+    #[arg(long, value_name = "URL", help_heading = CONNECTION_HEADING)]
+    pub login: Option<String>,
 }
 
 impl From<AgentConnectionArgs> for ConnectionOptions {
@@ -85,6 +88,7 @@ impl From<AgentConnectionArgs> for ConnectionOptions {
             ca: args.ca,
             api_key: args.api_key,
             api_key_file: args.api_key_file,
+            login: args.login,
         }
     }
 }

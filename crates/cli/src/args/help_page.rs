@@ -9,7 +9,10 @@ use super::Cli;
 /// The headings of the help page and their commands. Each command is in exactly one group. The last
 /// group is only on the [full page](full_page).
 pub(super) const GROUPS: [(&str, &[&str]); 5] = [
-    ("Getting started", &["demo", "run", "setup", "console", "dev"]),
+    (
+        "Getting started",
+        &["demo", "run", "login", "setup", "console", "dev"],
+    ),
     (
         "Budgets and policies",
         &["budget", "usage", "guard", "apply", "check", "call"],
@@ -20,13 +23,14 @@ pub(super) const GROUPS: [(&str, &[&str]); 5] = [
     ),
     (
         "Servers and access",
-        &[
-            "server", "proxy", "mcp", "sidecar", "cluster", "access", "context",
-        ],
+        &["server", "proxy", "mcp", "cluster", "access", "context"],
     ),
     (
         "Other commands",
         &[
+            "whoami",
+            "logout",
+            "sidecar",
             "hook",
             "probe",
             "local-node",

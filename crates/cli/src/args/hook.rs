@@ -25,6 +25,9 @@ pub struct Hook {
     /// Handle the start of a session: tell an enclosing `haltgate run` that the hooks are active.
     #[arg(long, value_enum, value_name = "ORIGIN", hide = true)]
     pub session_start: Option<HookOrigin>,
+    /// Print the agent key of `--login`. A coding agent runs this to authenticate its model calls.
+    #[arg(long, requires = "login")]
+    pub print_key: bool,
     #[command(flatten)]
     pub connection: AgentConnectionArgs,
 }

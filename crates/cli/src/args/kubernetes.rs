@@ -80,6 +80,15 @@ pub struct KubernetesController {
     /// If no node has data, have node 1 restore its backup instead of creating an empty cluster.
     #[arg(long)]
     pub restore: bool,
+    /// Namespace whose ServiceAccounts can authenticate as agents. Can be repeated.
+    #[arg(long, value_name = "NAME")]
+    pub workload_namespace: Vec<String>,
+    /// Organization of those agents.
+    #[arg(long, value_name = "ORG", default_value = "default")]
+    pub workload_organization: String,
+    /// Audience that their tokens must have.
+    #[arg(long, value_name = "TEXT", default_value = "haltgate")]
+    pub workload_audience: String,
 }
 
 #[derive(Debug, Args)]

@@ -1,12 +1,14 @@
 //! Arguments of `prices`.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use haltgate_local_node::saved_login::SavedLogin;
 
 use super::time::parse_time;
-use super::{CONNECTION_HEADING, RemoteArgs, parse_duration};
+use super::{CONNECTION_HEADING, RemoteArgs, parse_duration, parse_login};
 
 #[derive(Debug, Subcommand)]
 pub enum Prices {
@@ -88,6 +90,9 @@ pub struct ShowPrices {
     /// Private key of your client certificate (PEM).
     #[arg(long, env = "HALTGATE_KEY", value_name = "FILE", help_heading = CONNECTION_HEADING)]
     key: Option<PathBuf>,
+    /// URL of the saved login to use instead of a certificate.
+    #[arg(long, hide = true, value_parser = parse_login)]
+    login: Option<Arc<SavedLogin>>,
     /// Timeout for each request, such as `10s` or `250ms`.
     #[arg(long, value_name = "DURATION", help_heading = CONNECTION_HEADING)]
     #[arg(default_value = "10s", value_parser = parse_duration)]
@@ -100,12 +105,14 @@ impl ShowPrices {
         if self.built_in || self.table.is_some() {
             return None;
         }
-        Some(RemoteArgs {
+        let remote = RemoteArgs {
             endpoints: self.endpoints.clone(),
-            ca: self.ca.clone()?,
-            cert: self.cert.clone()?,
-            key: self.key.clone()?,
+            ca: self.ca.clone(),
+            cert: self.cert.clone(),
+            key: self.key.clone(),
+            login: self.login.clone(),
             timeout: self.timeout,
-        })
+        };
+        (remote.has_credentials() && !remote.is_only_member()).then_some(remote)
     }
 }

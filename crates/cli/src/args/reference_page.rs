@@ -31,7 +31,8 @@ The descriptions use terms that the concept pages explain:
 const CONNECTION_INTRODUCTION: &str = "
 ## Connection options
 
-Commands that talk to a cluster authenticate with a client certificate and accept the options below.
+Commands that talk to a cluster authenticate with a [login](../how-to/sign-in.md), or with a client
+certificate and the options below.
 If no option, variable or context names a cluster, they use a running `haltgate dev` or the local
 node. See [Use a node on your machine](../how-to/use-a-node-on-your-machine.md).
 
@@ -127,7 +128,9 @@ fn is_connection_option(argument: &Arg) -> bool {
 
 /// Returns a Markdown table of the arguments, or an empty string if there are none.
 fn argument_table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
-    let rows = arguments.map(|argument| format!("| `{argument}` | {} |\n", describe(argument)));
+    let rows = arguments
+        .filter(|argument| !argument.is_hide_set())
+        .map(|argument| format!("| `{argument}` | {} |\n", describe(argument)));
     match rows.collect::<String>() {
         rows if rows.is_empty() => rows,
         rows => format!("\n| Argument | Description |\n|---|---|\n{rows}"),

@@ -27,6 +27,9 @@ pub struct Run {
     /// are then counted.
     #[arg(long)]
     pub no_intercept: bool,
+    /// Use the local node, even if you are signed in or a cluster is configured.
+    #[arg(long)]
+    pub local: bool,
     /// Allow the requests to a provider's path that cannot be metered, and charge this many US
     /// dollars for each. In the path, `*` matches one segment. This option can be repeated.
     #[arg(long, value_name = "PATH=USD", value_parser = parse_fixed_price)]

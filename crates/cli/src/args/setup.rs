@@ -40,9 +40,16 @@ pub struct Setup {
     /// Do not ask for confirmation. The command asks only on a terminal.
     #[arg(long, short)]
     pub yes: bool,
-    /// Remove Haltgate's hooks, and unwrap the MCP servers.
+    /// Remove Haltgate's hooks and model settings, and unwrap the MCP servers.
     #[arg(long)]
     pub undo: bool,
+    /// Use the local node, even if you are signed in or a cluster is configured.
+    #[arg(long, conflicts_with_all = ["login", "undo"])]
+    pub local: bool,
+    /// Print the files that set up all users of a machine for the cluster of your login. They
+    /// contain no secrets, and nothing is changed.
+    #[arg(long, conflicts_with_all = ["project", "preset", "guard", "approvals", "mcp", "undo", "local"])]
+    pub managed: bool,
     #[command(flatten)]
     pub connection: AgentConnectionArgs,
 }

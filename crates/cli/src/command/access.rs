@@ -4,6 +4,7 @@ mod api_key;
 mod command_signing;
 pub mod console;
 mod identity;
+pub mod issuer;
 mod pki;
 mod token;
 
@@ -14,6 +15,7 @@ pub async fn run(command: Access, output: Output) -> Result<(), CliError> {
     match command {
         Access::ApiKey(command) => api_key::run(command, output).await,
         Access::Token(command) => token::run(command, output).await,
+        Access::Issuer(command) => issuer::run(command, output).await,
         Access::Identity(command) => identity::run(command, output).await,
         Access::Pki(command) => pki::run(command, output),
         Access::CommandSigning(command) => command_signing::run(command, output).await,

@@ -4,6 +4,7 @@
 //! parameters, the edited call is called the successor, and it runs instead of the original.
 
 mod answers;
+mod events;
 mod watch;
 
 use futures::{StreamExt as _, stream};

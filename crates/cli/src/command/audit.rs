@@ -154,7 +154,7 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
         to_sequence,
         sign: false,
     };
-    let mut items = remote.subscribe(request).await?;
+    let mut items = remote.audit_stream(request).await?;
     if output == Output::Table {
         output::headline(output::Style::Heading, &columns(HEADER));
     }

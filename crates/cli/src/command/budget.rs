@@ -14,7 +14,7 @@ use haltgate_wire::admin::budget::{parse_filter, parse_settings, settings_with_a
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
-pub use self::display::{overdraft, print_balances};
+pub use self::display::{balance_json, overdraft, print_balances};
 use self::names::Purpose;
 use crate::args::{BalanceChange, Budget, BudgetChange, NamedBudget, Output, SetBudget};
 use crate::error::CliError;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use haltgate_client::{Attempt, Client, Credentials, Step, attempt_token, error_detail, request_id};
 use haltgate_decision::{Digest, NanoUsd, hex};
+use haltgate_terminal::ExitStatus;
 use haltgate_terminal::output::{self, Style};
-use haltgate_terminal::{ExitStatus, input_file};
 use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::json;
 use tokio::time::Instant;
@@ -60,22 +60,22 @@ fn connect(args: &CallConnection) -> Result<Client, CliError> {
     let prefers_certificate = is_flag(args.cert.as_deref(), "HALTGATE_CERT")
         && !is_flag(args.api_key.as_deref().map(Path::new), "HALTGATE_API_KEY")
         && !is_flag(args.api_key_file.as_deref(), "HALTGATE_API_KEY_FILE");
-    let api_key = match &args.api_key_file {
-        _ if prefers_certificate => None,
-        Some(file) => Some(input_file::read_text(file)?),
-        None => args.api_key.clone().filter(|key| !key.is_empty()),
-    };
-    if let Some(api_key) = api_key {
+    let api_key = args.api_key.as_deref().unwrap_or_default();
+    if !prefers_certificate && (args.api_key_file.is_some() || !api_key.is_empty()) {
         if args.url.is_empty() {
             return Err(missing("an API key is set, but --url is not"));
         }
-        if args.ca.is_none() && args.url.iter().any(|url| url.starts_with("https://")) {
-            return Err(missing("--url uses HTTPS, but --ca is not set"));
-        }
         let client = Client::connect(&args.url, &args.ca.clone().unwrap_or_default());
-        return Ok(client
-            .map_err(|error| missing(&error.to_string()))?
-            .with_api_key(api_key.trim()));
+        let client = client.map_err(|error| missing(&error.to_string()))?;
+        return match &args.api_key_file {
+            Some(file) => client.with_api_key_file(file).map_err(CliError::usage),
+            None => Ok(client.with_api_key(api_key.trim())),
+        };
+    }
+    if let Some(login) = &args.login
+        && args.url.iter().all(|url| url.trim_end_matches('/') == login.url)
+    {
+        return Ok(login.agent_client()?);
     }
     let (Some(ca), Some(cert), Some(key)) = (args.ca.clone(), args.cert.clone(), args.key.clone()) else {
         return Err(missing("this command needs an agent's API key or certificate"));

@@ -9,10 +9,10 @@ mod report;
 use haltgate_apply::file::{self, Syntax};
 use haltgate_apply::plan::{self, Plan};
 use haltgate_apply::state::{self, State};
-use haltgate_apply::{channels, diff};
+use haltgate_apply::{channels, diff, issuers};
 use haltgate_client::remote::Remote;
 use haltgate_state_machine::Owner;
-use haltgate_terminal::{input_file, output};
+use haltgate_terminal::{ExitStatus, input_file, output};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
@@ -52,7 +52,7 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
     }
     let remote = args.remote.connect()?;
     plan::check_access(&declared, owner, args.remote.own_organization().as_ref()).map_err(invalid)?;
-    let current = fetch(&remote, &args.remote).await?;
+    let current = fetch(&remote, &args.remote, issuers::are_declared(&declared)).await?;
     for channel in channels::unresolved(&mut declared, &current) {
         let request = channel
             .request(|name| std::env::var(name).ok())
@@ -82,10 +82,11 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
         let result = execute(&remote, &plan, &args.reason).await;
         // A plan that fails may have changed some guards.
         shadow::warn_about_changes(&remote, shadow_scopes).await;
-        result.map_err(|error| {
-            error.with_hint(
+        result.map_err(|error| match error.status() {
+            ExitStatus::NeedsApproval => error,
+            _ => error.with_hint(
                 "some changes may have been applied; correct the problem and run this command again",
-            )
+            ),
         })?;
     }
     if !plan.blocked.is_empty() {
@@ -110,7 +111,8 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
 }
 
 async fn export(args: &RemoteArgs, owner: Owner, output: Output) -> Result<(), CliError> {
-    let state = fetch(&args.connect()?, args).await?;
+    let with_issuers = owner == Owner::Cluster && args.own_organization().is_none();
+    let state = fetch(&args.connect()?, args, with_issuers).await?;
     let syntax = match output {
         Output::Table => Syntax::Toml,
         Output::Json => Syntax::Json,
@@ -131,16 +133,21 @@ async fn export(args: &RemoteArgs, owner: Owner, output: Output) -> Result<(), C
     Ok(())
 }
 
-async fn fetch(remote: &Remote, args: &RemoteArgs) -> Result<State, CliError> {
+async fn fetch(remote: &Remote, args: &RemoteArgs, with_issuers: bool) -> Result<State, CliError> {
     let budgets = remote.list(admin::BudgetsListRequest::default()).await?;
     let guards = remote.list(admin::GuardsListRequest::default()).await?;
     let halts = remote.list(admin::HaltsListRequest::default()).await?;
     let listed = remote.list(admin::ChannelsListRequest::default()).await?;
+    let trusted = match with_issuers {
+        true => remote.call(admin::IssuersListRequest {}).await?.issuers,
+        false => Vec::new(),
+    };
     let caller = args
         .own_organization()
         .map_or(Owner::Cluster, |_| Owner::Organization);
     state::from_messages(&budgets, &guards, &halts, caller)
         .and_then(|state| channels::add_listed(state, listed))
+        .and_then(|state| issuers::add_listed(state, trusted))
         .map_err(|error| {
             CliError::failure(error)
                 .context("cannot read the cluster's configuration")

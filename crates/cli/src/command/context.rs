@@ -4,6 +4,8 @@
 //! user's certificate for it. Before the command line is parsed, [`apply`] adds the options that
 //! the user has not given. The commands themselves therefore know nothing about contexts.
 //!
+//! Each saved login is also a context, whose name is the cluster's URL.
+//!
 //! Only a command that has the option `--cert` receives a context. The commands that act for an
 //! agent, such as `hook`, `mcp` and `run`, do not have it. The contexts are stored in the state
 //! directory, to which the presets deny a guarded agent all access.
@@ -21,11 +23,12 @@ use haltgate_client::{Credentials, Pool};
 use haltgate_local_node::agent_connection::{enclosing_run, variable};
 use haltgate_local_node::files::{AtomicFile, create_private_dir};
 use haltgate_local_node::local_node::{LocalNode, state_dir};
+use haltgate_local_node::saved_login::SavedLogin;
 use haltgate_terminal::output;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::args::{self, Output, RemoteArgs, SetContext, help_page};
+use crate::args::{self, Output, RemoteArgs, SetContext, help_page, parse_login};
 use crate::error::{CliError, file_error};
 
 /// The name of the built-in context, which is the admin of the local node.
@@ -50,7 +53,7 @@ static FLAG: OnceLock<String> = OnceLock::new();
 ///
 /// `--context` replaces the environment variables, because it is a flag. A context that is selected
 /// by `HALTGATE_CONTEXT` or by `haltgate context use` only supplies the options that are missing.
-pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
+pub fn apply(arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
     // The required options may still be missing. Errors are reported by the final parse.
     let mut root = help_page::command().ignore_errors(true);
     let Ok(matches) = root.try_get_matches_from_mut(&arguments) else {
@@ -93,6 +96,44 @@ pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
     let Some(name) = flag.cloned().or_else(|| contexts.selected()) else {
         return Ok(arguments);
     };
+    let announce = || {
+        if flag.is_some() {
+            FLAG.get_or_init(|| name.clone());
+        } else if matches!(top_level, "kill" | "status") {
+            output::note(&format!("using the context {name}"));
+        }
+    };
+    let is_given = |id: &str| match source(leaf, id) {
+        Some(ValueSource::CommandLine) => true,
+        Some(ValueSource::EnvVariable) => flag.is_none(),
+        _ => false,
+    };
+    if is_login(&name) {
+        // These options may be meant for another cluster, so they must not be ignored.
+        let mut endpoints = leaf
+            .try_get_many::<String>("endpoints")
+            .ok()
+            .flatten()
+            .into_iter()
+            .flatten();
+        if is_given("cert") || is_given("key") || is_given("endpoints") && !endpoints.all(|url| is_login(url))
+        {
+            return match flag {
+                Some(_) => Err(CliError::usage(
+                    "a login cannot be used with a certificate or a gRPC address",
+                )
+                .with_hint("remove --cert and --key, and give only https:// URLs in --endpoints")),
+                None => Ok(arguments),
+            };
+        }
+        let url = SavedLogin::load(&name)?.url;
+        announce();
+        let missing = ["login", "endpoints"].into_iter().filter(|id| !is_given(id));
+        return Ok(with_options(
+            arguments,
+            missing.map(|id| (id, OsString::from(&url))),
+        ));
+    }
     let context = match name.as_str() {
         LOCAL => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -100,19 +141,8 @@ pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
         }
         name => contexts.get(name)?.clone(),
     };
-    if flag.is_some() {
-        FLAG.get_or_init(|| name);
-    } else if matches!(top_level, "kill" | "status") {
-        output::note(&format!("using the context {name}"));
-    }
-    let options = context
-        .options()
-        .into_iter()
-        .filter(|(id, _)| match source(leaf, id) {
-            Some(ValueSource::CommandLine) => false,
-            Some(ValueSource::EnvVariable) => flag.is_some(),
-            _ => true,
-        });
+    announce();
+    let options = context.options().into_iter().filter(|(id, _)| !is_given(id));
     let needs_organization = command.get_arguments().any(|argument| argument.get_id() == "org")
         && ["org", "all_orgs"]
             .iter()
@@ -122,12 +152,44 @@ pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
         });
     let organization = context.org.as_ref().filter(|_| needs_organization);
     let options = options.chain(organization.map(|name| ("org", name.into())));
+    Ok(with_options(arguments, options))
+}
+
+fn with_options(
+    mut arguments: Vec<OsString>,
+    options: impl Iterator<Item = (&'static str, OsString)>,
+) -> Vec<OsString> {
     let options = options.map(|(id, value)| OsString::from_iter([format!("--{id}=").into(), value]));
     // Everything after `--` is an operand.
     let end = arguments.iter().position(|argument| argument == "--");
     let operands = arguments.split_off(end.unwrap_or(arguments.len()));
     arguments.extend(options.chain(operands));
-    Ok(arguments)
+    arguments
+}
+
+/// Returns whether a context's name is the URL of a login.
+pub fn is_login(name: &str) -> bool {
+    name.starts_with("https://")
+}
+
+/// Selects a context for later commands.
+pub fn select(name: &str) -> Result<(), CliError> {
+    let mut contexts = Contexts::load()?;
+    contexts.current = Some(name.to_owned());
+    contexts.save()?;
+    // A login has its own CA certificates.
+    let names = CONNECTION_VARIABLES
+        .into_iter()
+        .filter(|id| !is_login(name) || *id != "HALTGATE_CA");
+    warn_about_variables(&Vec::from_iter(names.chain([CONTEXT_VARIABLE])));
+    Ok(())
+}
+
+/// Selects no context if `name` is the selected one.
+pub fn deselect(name: &str) -> Result<(), CliError> {
+    let mut contexts = Contexts::load()?;
+    contexts.current.take_if(|current| current == name);
+    contexts.save()
 }
 
 /// Returns the start of a suggested command, which must reach the same cluster as this one.
@@ -141,24 +203,38 @@ pub fn selected() -> Option<String> {
     Contexts::load().ok()?.selected()
 }
 
-/// Returns the name and the options of every context. [`LOCAL`] has no saved options, and is
-/// included if its node has been created.
-pub fn all() -> Result<Vec<(String, Option<Context>)>, CliError> {
-    if enclosing_run().is_some() {
-        return Err(inside_run_error());
-    }
-    let saved = Contexts::load()?.contexts;
+/// Returns the name of every context. [`LOCAL`] is included if its node has been created.
+pub fn all() -> Result<Vec<String>, CliError> {
+    check_outside_run()?;
+    let mut saved = Contexts::load()?.names();
     // Success on the local node alone would suggest that the user's clusters were reached.
     if saved.is_empty() {
         return Err(CliError::usage("there are no contexts for clusters")
             .with_hint("add one for each cluster with `haltgate context set`"));
     }
-    let local = LocalNode::exists().then(|| (LOCAL.to_owned(), None));
-    Ok(saved
-        .into_iter()
-        .map(|(name, context)| (name, Some(context)))
-        .chain(local)
-        .collect())
+    saved.extend(LocalNode::exists().then(|| LOCAL.to_owned()));
+    Ok(saved)
+}
+
+/// Returns the connection options of a context.
+pub async fn remote(name: &str, timeout: Duration) -> Result<RemoteArgs, CliError> {
+    Ok(match name {
+        LOCAL => Context::local().await?.remote(timeout),
+        url if is_login(url) => RemoteArgs {
+            endpoints: vec![url.to_owned()],
+            ca: None,
+            cert: None,
+            key: None,
+            login: Some(parse_login(url)?),
+            timeout,
+        },
+        name => Contexts::load()?.get(name)?.clone().remote(timeout),
+    })
+}
+
+/// Fails in a program that `haltgate run` has started, which must not act as the user.
+pub fn check_outside_run() -> Result<(), CliError> {
+    enclosing_run().map_or(Ok(()), |_| Err(inside_run_error()))
 }
 
 fn inside_run_error() -> CliError {
@@ -185,19 +261,29 @@ pub fn run(command: args::Context, output: Output) -> Result<(), CliError> {
     match command {
         args::Context::Set(args) => set(contexts, args, output)?,
         args::Context::Use { name, .. } => {
+            let name = match name {
+                Some(url) if is_login(&url) => Some(SavedLogin::load(&url)?.url),
+                name => name,
+            };
             let message = match &name {
-                Some(name) if name == LOCAL => format!("selected the context {name}"),
+                Some(name) if name == LOCAL || is_login(name) => format!("selected the context {name}"),
                 Some(name) => format!("selected the context {name} ({})", contexts.get(name)?.describe()),
                 None => "no context is selected".to_owned(),
             };
-            contexts.current = name;
-            contexts.save()?;
-            output.summary(json!({ "current": contexts.current }), message);
-            if contexts.current.is_some() {
-                warn_about_variables(&[CONNECTION_VARIABLES.as_slice(), &[CONTEXT_VARIABLE]].concat());
+            if let Some(name) = &name {
+                select(name)?;
+            } else {
+                contexts.current = None;
+                contexts.save()?;
             }
+            output.summary(json!({ "current": name }), message);
         }
         args::Context::List => list(&contexts, output),
+        args::Context::Delete { name } if is_login(&name) => {
+            return Err(
+                CliError::usage("this context is a login").with_hint(format!("run `haltgate logout {name}`"))
+            );
+        }
         args::Context::Delete { name } => {
             check_not_built_in(&name)?;
             contexts.get(&name)?;
@@ -277,6 +363,10 @@ fn list(contexts: &Contexts, output: Output) {
             "org": context.org,
         })
     }));
+    rows.extend(SavedLogin::urls().iter().map(|url| {
+        let user = SavedLogin::load(url).map_or_else(|_| "unreadable login".to_owned(), |login| login.user);
+        json!({ "context": url, "selected": selected.as_ref() == Some(url), "identity": user, "endpoints": [url] })
+    }));
     if LocalNode::exists() || selected.as_deref() == Some(LOCAL) {
         rows.push(json!({ "context": LOCAL, "selected": selected.as_deref() == Some(LOCAL), "identity": "built in" }));
     }
@@ -343,9 +433,14 @@ impl Contexts {
         variable(CONTEXT_VARIABLE).or_else(|| self.current.clone())
     }
 
+    /// Returns the names of the saved contexts, including the logins.
+    fn names(&self) -> Vec<String> {
+        self.contexts.keys().cloned().chain(SavedLogin::urls()).collect()
+    }
+
     fn get(&self, name: &str) -> Result<&Context, CliError> {
         self.contexts.get(name).ok_or_else(|| {
-            let names = Vec::from_iter(self.contexts.keys().map(String::as_str));
+            let names = self.names();
             CliError::usage(format!("there is no context named {name:?}")).with_hint(match names.is_empty() {
                 true => "add it with `haltgate context set`".to_owned(),
                 false => format!("these contexts exist: {}", names.join(", ")),
@@ -386,9 +481,10 @@ impl Context {
     pub fn remote(self, timeout: Duration) -> RemoteArgs {
         RemoteArgs {
             endpoints: self.endpoints,
-            ca: self.ca,
-            cert: self.cert,
-            key: self.key,
+            ca: Some(self.ca),
+            cert: Some(self.cert),
+            key: Some(self.key),
+            login: None,
             timeout,
         }
     }

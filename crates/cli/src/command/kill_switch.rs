@@ -79,7 +79,7 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         None => (requested, 0),
     };
     let until = (until_ns != 0).then(|| output::utc(until_ns));
-    let is_local = local_node::is_admin_certificate(&args.remote.cert);
+    let is_local = args.remote.is_local_admin();
     let prompts = if is_local {
         open_prompts::in_halted_sessions(&remote).await
     } else {

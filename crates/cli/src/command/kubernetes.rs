@@ -1,6 +1,6 @@
 //! `haltgate kubernetes`: starts the programs that run in the pods of the Helm chart.
 
-use haltgate_kubernetes::{certificates, controller, node};
+use haltgate_kubernetes::{WorkloadIdentity, certificates, controller, node};
 
 use crate::args::{Kubernetes, Release, ReleaseCertificates};
 use crate::error::CliError;
@@ -25,9 +25,14 @@ pub async fn run(command: Kubernetes) -> Result<(), CliError> {
         Kubernetes::Controller(args) => {
             let options = controller::Options {
                 release: args.release.into(),
-                credentials: args.remote.credentials(),
+                credentials: args.remote.credentials()?,
                 timeout: args.remote.timeout,
                 replicas: args.replicas,
+                workload_identity: WorkloadIdentity {
+                    namespaces: args.workload_namespace,
+                    organization: args.workload_organization,
+                    audience: args.workload_audience,
+                },
                 restore: args.restore,
             };
             Box::pin(controller::run(options)).await?;

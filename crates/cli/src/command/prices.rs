@@ -85,7 +85,7 @@ fn read_table(path: &Path, date_ns: Option<i64>) -> Result<(PriceFile, PriceTabl
 /// Returns a problem if the table of the cluster that `remote` connects to is out of date.
 pub fn check_prices(table: &admin::PriceTableInfo, remote: &RemoteArgs) -> Option<Problem> {
     let problem = haltgate_doctor::price_table::check(table, DOWNLOAD_URL, SystemTime::now())?;
-    Some(match local_node::is_admin_certificate(&remote.cert) {
+    Some(match remote.is_local_admin() {
         true => problem.for_local_node(),
         false => problem,
     })
@@ -163,7 +163,7 @@ async fn fetch(args: &ShowPrices) -> Result<admin::PriceList, CliError> {
         let table = offline_table(args)?;
         return Ok(table.describe(&args.model, &provider, None));
     };
-    let default_scope = if local_node::is_admin_certificate(&remote.cert) {
+    let default_scope = if remote.is_local_admin() {
         local_node::AGENT_SCOPE.to_owned()
     } else {
         GuardScope::Default.to_string()

@@ -1,11 +1,13 @@
 //! The `proxy` command, which runs the proxy for LLM providers in the foreground.
 
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_client::{Client, Credentials};
+use haltgate_client::{Client, Credentials, TokenFile};
 use haltgate_local_node::dev_node::client_credentials;
 use haltgate_logging::LogFormat;
-use haltgate_proxy::{Config, Proxy, StartError};
+use haltgate_proxy::{Config, Proxy, Relay, StartError};
 use haltgate_server::identity::Identity;
 use haltgate_terminal::output;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -25,6 +27,9 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
         output::outln!("the configuration is valid");
         return Ok(());
     }
+    if let (Some(url), Some(key_file)) = (&args.relay_to, &args.api_key_file) {
+        return run_relay(&args, url, key_file).await;
+    }
     let mut config = Config::load(args.config.as_deref()).map_err(start_error)?;
     config.listen = args.listen.unwrap_or(config.listen);
     let needs_ca = args.url.iter().any(|url| url.starts_with("https://"));
@@ -36,16 +41,13 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
     let client = connect(&args, &mut config)?
         .timeout(PROXY_RPC_TIMEOUT)
         .report_rate_limits();
-    // Only the proxy's own messages are logged, because those of the HTTP libraries contain URLs.
-    haltgate_logging::init("haltgate_proxy=info", LogFormat::Text).map_err(CliError::failure)?;
-    haltgate_logging::capture_diagnostics(LogFormat::Text);
+    start_logging()?;
     config.open_files = haltgate_server::raise_file_limit();
     if config.tls.is_none() && !config.listen.ip().is_loopback() {
         output::warning("keys and prompts reach the proxy unencrypted; add `[tls]` to its configuration");
     }
 
-    let listen = |kind| signal(kind).map_err(CliError::failure);
-    let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let (mut interrupt, mut term) = signals()?;
     let proxy = Proxy::bind(config, client, None).await.map_err(start_error)?;
     output::announce_in_background(format!("listening on {}", proxy.origin()));
     let cut_requests = proxy.cut_requests();
@@ -58,6 +60,31 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
     };
     proxy.serve(shutdown).await;
     Ok(())
+}
+
+async fn run_relay(args: &args::Proxy, url: &str, key_file: &Path) -> Result<(), CliError> {
+    let credential = Arc::new(TokenFile::open(key_file).map_err(CliError::usage)?);
+    let relay = Relay::new(url, args.ca.as_deref(), credential).map_err(start_error)?;
+    start_logging()?;
+    let _ = haltgate_server::raise_file_limit();
+    let (mut interrupt, mut term) = signals()?;
+    let address = args.listen.unwrap_or(Config::default().listen);
+    let address = relay.listen(address).await.map_err(start_error)?;
+    output::announce_in_background(format!("listening on http://{address}"));
+    next_signal(&mut interrupt, &mut term).await;
+    Ok(())
+}
+
+fn start_logging() -> Result<(), CliError> {
+    // Only the proxy's own messages are logged, because those of the HTTP libraries contain URLs.
+    haltgate_logging::init("haltgate_proxy=info", LogFormat::Text).map_err(CliError::failure)?;
+    haltgate_logging::capture_diagnostics(LogFormat::Text);
+    Ok(())
+}
+
+fn signals() -> Result<(Signal, Signal), CliError> {
+    let listen = |kind| signal(kind).map_err(CliError::failure);
+    Ok((listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?))
 }
 
 async fn next_signal(interrupt: &mut Signal, term: &mut Signal) {

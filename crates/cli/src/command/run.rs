@@ -13,6 +13,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     let options = Options {
         limits: limits(&args)?,
         name: args.name,
+        local: args.local,
         no_tool_checks: args.no_tool_checks,
         intercepts: !args.no_intercept,
         fixed_prices: args.fixed_price.into_iter().collect(),

@@ -1,7 +1,7 @@
 //! `haltgate setup`: shows the change to a coding agent's settings, and makes it if the user agrees.
 
 use haltgate_coding_agents::FileChange;
-use haltgate_coding_agents::setup::{Installation, OnGuardReplaced, Options, Target};
+use haltgate_coding_agents::setup::{Installation, OnGuardReplaced, Options, Target, managed_files};
 use haltgate_local_node::agent_connection::preset_guard;
 use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::shackle::v1 as sp;
@@ -12,9 +12,13 @@ use crate::command::guard;
 use crate::error::CliError;
 
 pub async fn run(args: Setup, output: Output) -> Result<(), CliError> {
+    if args.managed {
+        return print_managed_files(args, output);
+    }
     let target = Target::new(Options {
         agent: args.agent.0,
         project: args.project,
+        local: args.local,
         guard_file: args.guard.clone(),
         approvals: args.approvals.map(Into::into),
         connection: args.connection.clone().into(),
@@ -24,6 +28,18 @@ pub async fn run(args: Setup, output: Output) -> Result<(), CliError> {
         true => command.undo(&target).await,
         false => command.install(&target).await,
     }
+}
+
+fn print_managed_files(args: Setup, format: Output) -> Result<(), CliError> {
+    let files = managed_files(args.agent.0, args.connection.login)?;
+    let sections = files
+        .iter()
+        .map(|file| format!("==> {} <==\n{}", file.path, file.text));
+    format.summary(
+        json!({ "files": files }),
+        Vec::from_iter(sections).join("\n").trim_end(),
+    );
+    Ok(())
 }
 
 struct SetupCommand {

@@ -200,6 +200,7 @@ mod tests {
                 certificate_keys: None,
                 proxy: None,
                 attribution: None,
+                issuer: None,
             },
             session: session(agent),
         })

@@ -65,7 +65,7 @@ pub struct HookCommand {
 
 impl HookCommand {
     /// The options that select a cluster.
-    pub const CONNECTION_OPTIONS: [&str; 3] = ["--url", "--ca", "--api-key-file"];
+    pub const CONNECTION_OPTIONS: [&str; 4] = ["--url", "--ca", "--api-key-file", "--login"];
 
     /// Returns the command that runs this executable with no connection options.
     pub fn new(agent: AgentRef, approvals: ApprovalPrompt) -> Result<Self, SettingsError> {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use haltgate_http_api::hook::{CLAUDE_CODE_EVENTS, Event, permission_decision};
+use haltgate_http_client::roots_at;
 use haltgate_local_node::agent_connection::variable;
 use haltgate_model_api::{Family, Provider};
 use haltgate_proxy::Proxy;
@@ -15,8 +16,9 @@ use haltgate_terminal::output;
 use serde_json::{Value, json};
 
 use crate::agent::{
-    Additions, AgentFields, BLOCK_STATUS, CodingAgent, HookCommand, HookProblem, Launch, McpNames,
-    PendingVariable, Profile, RedirectError, RequestMatcher, SafePrompt, SettingsWriter,
+    Additions, AgentFields, BLOCK_STATUS, CentralProxy, CodingAgent, HookCommand, HookOrigin, HookProblem,
+    Launch, ManagedFile, McpNames, ModelSettings, PendingVariable, Profile, RedirectError, RequestMatcher,
+    SafePrompt, SettingsWriter,
 };
 use crate::base_urls::{Route, Upstreams, base_url};
 use crate::settings::handlers::{Handler, handlers, has_on_failure_block};
@@ -24,7 +26,9 @@ use crate::settings::json::{Syntax, merge, parse};
 use crate::settings::mcp::McpSettings;
 use crate::settings::options::{has_flag, option_values};
 use crate::settings::shell::quote;
-use crate::settings::{Level, SettingsFiles, directory, json_files, read, repository_root};
+use crate::settings::{
+    Level, NODE_CA_VARIABLE, SettingsError, SettingsFiles, directory, json_files, read, repository_root,
+};
 
 const MANAGED_DIR: &str = if cfg!(target_os = "macos") {
     "/Library/Application Support/ClaudeCode"
@@ -112,6 +116,47 @@ impl CodingAgent for ClaudeCode {
             inline: None,
             passes_all_variables: true,
         }
+    }
+
+    fn model_settings(&self, proxy: &CentralProxy, level: Level) -> Option<ModelSettings> {
+        let helper = Vec::from_iter(proxy.key_command.iter().map(|word| quote(word))).join(" ");
+        let env = |name: &'static str, value: &str| (vec!["env", name], json!(value));
+        let mut values = vec![
+            (vec!["apiKeyHelper"], json!(helper)),
+            env(BASE_URL, &format!("{}/anthropic", proxy.url)),
+            // These would take precedence over the helper.
+            env("ANTHROPIC_API_KEY", ""),
+            env("ANTHROPIC_AUTH_TOKEN", ""),
+        ];
+        values.extend(proxy.ca_file.iter().map(|file| env(NODE_CA_VARIABLE, file)));
+        let mut clouds = CLOUD_VARIABLES.into_iter().map(|(name, _)| name);
+        let selected_cloud = if level == Level::Managed {
+            values.extend(clouds.map(|name| env(name, "0")));
+            None
+        } else {
+            let layers = Layers::read(&[], json!({}));
+            clouds.find(|name| layers.is_true(name))
+        };
+        Some(ModelSettings {
+            values,
+            file: None,
+            warning: selected_cloud
+                .map(|name| format!("model calls bypass the proxy until you unset {name}")),
+        })
+    }
+
+    fn managed_files(
+        &self,
+        hook: &HookCommand,
+        models: Option<Value>,
+    ) -> Result<Vec<ManagedFile>, SettingsError> {
+        let mut settings = models.unwrap_or_default();
+        merge(
+            &mut settings,
+            json!({ "hooks": hook.hooks(HookOrigin::Settings) }),
+        );
+        let path = format!("{MANAGED_DIR}/managed-settings.d/haltgate.json");
+        Ok(vec![ManagedFile::json(&path, &settings)])
     }
 
     fn off_switches(&self, level: Level) -> &'static [(&'static str, bool)] {
@@ -244,6 +289,8 @@ struct RunSettings {
     /// The contents of the user's own `--settings`.
     settings: Value,
     route: Route,
+    /// The CA file in the user's settings, which would replace the one with the run's CA.
+    ca_file: Option<String>,
 }
 
 impl RunSettings {
@@ -267,7 +314,7 @@ impl RunSettings {
                     "the managed settings in {MANAGED_DIR} set {BASE_URL}, so Claude Code would bypass the proxy"
                 );
                 return Err(RedirectError::new(message)
-                    .with_hint("ask your administrator to remove it, or to point it at `haltgate proxy`"));
+                    .with_hint("if that URL is a Haltgate proxy, run `claude` directly"));
             }
             // The proxy must not send the user's key to a project's URL sooner than Claude Code would.
             Some((Level::Project, _)) if !trusts_project(arguments) => {
@@ -283,6 +330,9 @@ impl RunSettings {
         Ok(Self {
             settings,
             route: upstreams.add(Family::Anthropic, &url),
+            ca_file: layers
+                .find(NODE_CA_VARIABLE)
+                .and_then(|(level, file)| (level == Level::User).then_some(file)),
         })
     }
 
@@ -293,6 +343,14 @@ impl RunSettings {
             &mut self.settings,
             json!({ "env": { BASE_URL: self.route.url(proxy) } }),
         );
+        if let Some((file, https)) = self.ca_file.as_ref().zip(proxy.https_proxy()) {
+            let bundle = dir.join("claude-code.pem");
+            fs::write(&bundle, roots_at(Path::new(file)) + &https.ca_certificate)?;
+            merge(
+                &mut self.settings,
+                json!({ "env": { NODE_CA_VARIABLE: bundle.to_string_lossy() } }),
+            );
+        }
         if let Some(hook) = hook {
             hook.add_to(&mut self.settings);
         }
@@ -304,7 +362,6 @@ impl RunSettings {
 
 /// Fails if Claude Code would use a cloud provider in a way that the proxy does not see.
 fn check_cloud_provider(layers: &Layers, upstreams: &Upstreams) -> Result<(), RedirectError> {
-    let is_true = |value: String| ["1", "true", "yes", "on"].contains(&value.trim().to_lowercase().as_str());
     let is_redirected = |name: &str| {
         let mut known = Provider::all()
             .iter()
@@ -318,7 +375,7 @@ fn check_cloud_provider(layers: &Layers, upstreams: &Upstreams) -> Result<(), Re
     };
     let removal = |name: &str| format!("remove {name} from the environment and from Claude Code's settings");
     for (name, url_variable) in CLOUD_VARIABLES {
-        if !layers.variable(name).is_some_and(is_true) {
+        if !layers.is_true(name) {
             continue;
         }
         let Some(url_variable) = url_variable else {
@@ -377,6 +434,11 @@ impl Layers {
     /// Returns the value that a variable has in Claude Code.
     fn variable(&self, name: &str) -> Option<String> {
         self.find(name).map(|(_, value)| value).or_else(|| variable(name))
+    }
+
+    fn is_true(&self, name: &str) -> bool {
+        let value = self.variable(name).unwrap_or_default();
+        ["1", "true", "yes", "on"].contains(&value.trim().to_lowercase().as_str())
     }
 
     /// Returns the value that the settings give a variable, and its source.

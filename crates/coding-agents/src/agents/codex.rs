@@ -14,8 +14,9 @@ use serde_json::{Value, json};
 use toml::Table;
 
 use crate::agent::{
-    Additions, AgentFields, BLOCK_STATUS, CodingAgent, HookCommand, HookOrigin, Launch, McpNames, Profile,
-    RedirectError, RequestMatcher, SafePrompt, SettingsWriter, SkipReason,
+    Additions, AgentFields, BLOCK_STATUS, CentralProxy, CodingAgent, HookCommand, HookOrigin, Launch,
+    ManagedFile, McpNames, ModelSettings, Profile, RedirectError, RequestMatcher, SafePrompt, SettingsWriter,
+    SkipReason,
 };
 use crate::base_urls::{Route, Upstreams, base_url};
 use crate::settings::file_change::FileChange;
@@ -23,13 +24,21 @@ use crate::settings::handlers::{Handler, HandlerTest, handlers, has_on_failure_b
 use crate::settings::json::Syntax;
 use crate::settings::mcp::McpSettings;
 use crate::settings::options::{has_flag, option_values};
-use crate::settings::{Level, SettingsError, SettingsFiles, directory, project_dirs, repository_root};
+use crate::settings::{
+    Level, SettingsError, SettingsFiles, directory, invalid_file, project_dirs, repository_root,
+};
 
 /// The provider that replaces the built-in one, which tries WebSocket connections for several
 /// seconds and cannot be reconfigured.
 const PROVIDER_ID: &str = "haltgate";
+/// The provider that `haltgate setup` adds for the proxy of a login.
+const CENTRAL_PROVIDER_ID: &str = "haltgate-proxy";
 /// The base URL that Codex uses with a ChatGPT login.
 const CHATGPT_URL: &str = "https://chatgpt.com/backend-api/codex";
+/// The settings that users cannot override. Its hooks need no trust.
+const REQUIREMENTS_FILE: &str = "/etc/codex/requirements.toml";
+/// The defaults for all users. Unlike `managed_config.toml`, it lets a run redirect the provider.
+const SYSTEM_FILE: &str = "/etc/codex/config.toml";
 
 const PROFILE: Profile = Profile {
     name: "codex",
@@ -79,14 +88,17 @@ impl CodingAgent for Codex {
         SettingsFiles {
             user: vec![trust::config_file()],
             project: project_dirs(dir).into_iter().flat_map(in_dir).collect(),
-            managed: Vec::new(),
+            managed: vec![REQUIREMENTS_FILE.into()],
         }
     }
 
     fn mcp_settings(&self, dir: &Path) -> McpSettings {
+        let mut files = self.settings_files(dir);
+        // The requirements only list the permitted servers.
+        files.retain(|(level, _)| *level != Level::Managed);
         McpSettings {
             key: "mcp_servers",
-            files: self.settings_files(dir),
+            files,
             inline: None,
             passes_all_variables: false,
         }
@@ -100,6 +112,42 @@ impl CodingAgent for Codex {
         trust::edit(hooks, runs_haltgate).map(Some)
     }
 
+    fn model_settings(&self, proxy: &CentralProxy, level: Level) -> Option<ModelSettings> {
+        let (program, arguments) = proxy.key_command.split_first()?;
+        let provider = json!({
+            "name": "Haltgate",
+            "base_url": format!("{}/openai/v1", proxy.url),
+            "auth": { "command": program, "args": arguments, "timeout_ms": 30_000 },
+        });
+        // Codex ignores providers in a project's settings.
+        (level != Level::Project).then(|| ModelSettings {
+            values: vec![
+                (vec!["model_provider"], json!(CENTRAL_PROVIDER_ID)),
+                (vec!["model_providers", CENTRAL_PROVIDER_ID], provider),
+            ],
+            file: Some(trust::config_file()),
+            warning: proxy.ca_file.as_ref().map(|file| {
+                format!("if the proxy uses the cluster's CA, export CODEX_CA_CERTIFICATE={file}")
+            }),
+        })
+    }
+
+    fn managed_files(
+        &self,
+        hook: &HookCommand,
+        models: Option<Value>,
+    ) -> Result<Vec<ManagedFile>, SettingsError> {
+        let hooks = json!({ "features": { "hooks": true }, "hooks": hook.hooks(HookOrigin::Settings) });
+        let files =
+            std::iter::once((REQUIREMENTS_FILE, hooks)).chain(models.map(|models| (SYSTEM_FILE, models)));
+        files
+            .map(|(path, settings)| match toml::to_string(&settings) {
+                Ok(text) => Ok(ManagedFile::new(path, text)),
+                Err(error) => Err(invalid_file(Path::new(path), &error)),
+            })
+            .collect()
+    }
+
     fn off_switches(&self, _level: Level) -> &'static [(&'static str, bool)] {
         &[("features.hooks", false), ("features.codex_hooks", false)]
     }
@@ -111,7 +159,7 @@ impl CodingAgent for Codex {
         dir: &Path,
         handler: &Handler<'_>,
     ) -> Option<SkipReason> {
-        trust::missing(level, file, dir, handler)
+        trust::missing(level, file, dir, handler).filter(|_| level != Level::Managed)
     }
 
     fn blocks_on_failure(&self, handler: &Value) -> bool {
@@ -170,7 +218,7 @@ impl CodingAgent for Codex {
     ) -> Option<&'static str> {
         // The trust for hooks is in the user's configuration.
         if has_flag(arguments, "--ignore-user-config") {
-            files.clear();
+            files.retain(|(level, _)| *level == Level::Managed);
         }
         if option_values(arguments, None, "--disable").0.contains(&"hooks") {
             return Some("--disable hooks");
@@ -209,7 +257,10 @@ impl RunOptions {
         let (overrides, _) = option_values(arguments, Some("-c"), "--config");
         let (profiles, _) = option_values(arguments, Some("-p"), "--profile");
         let files = profiles.iter().map(|profile| format!("{profile}.config.toml"));
-        let files = std::iter::once("config.toml".to_owned()).chain(files);
+        let files = [SYSTEM_FILE, "config.toml"]
+            .map(str::to_owned)
+            .into_iter()
+            .chain(files);
         let mut layers = Vec::from_iter(files.filter_map(|name| read(&name).parse::<Table>().ok()));
         layers.extend(overrides.into_iter().filter_map(parse_override));
         let setting = |path: &[&str]| {
@@ -240,7 +291,7 @@ impl RunOptions {
             None if uses_chatgpt => CHATGPT_URL.to_owned(),
             None => base_url(Family::OpenAi, &variable),
         };
-        let credential = match !has_login && variable("OPENAI_API_KEY").is_some() {
+        let credential = match !has_login && upstreams.has_key("OPENAI_API_KEY") {
             true => r#"env_key="OPENAI_API_KEY""#,
             false => "requires_openai_auth=true",
         };

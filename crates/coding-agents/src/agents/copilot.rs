@@ -15,15 +15,19 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
 use crate::agent::{
-    Additions, CodingAgent, HookOrigin, Launch, McpNames, Profile, RedirectError, RequestMatcher, SafePrompt,
-    SettingsWriter, member,
+    Additions, CodingAgent, HookCommand, HookOrigin, Launch, ManagedFile, McpNames, Profile, RedirectError,
+    RequestMatcher, SafePrompt, SettingsWriter, member,
 };
 use crate::base_urls::{BaseUrlVariable, Upstreams, base_url};
 use crate::settings::json::Syntax;
 use crate::settings::mcp::McpSettings;
-use crate::settings::{Level, SettingsFiles, directory, json_files, project_dirs, repository_root};
+use crate::settings::{
+    Level, SettingsError, SettingsFiles, directory, json_files, project_dirs, repository_root,
+};
 
 const HOOK_FILE_VERSION: u32 = 1;
+/// The directory of the hooks that users cannot turn off.
+const POLICY_DIR: &str = "/etc/github-copilot/policy.d";
 
 const PROFILE: Profile = Profile {
     name: "copilot",
@@ -81,7 +85,7 @@ impl CodingAgent for Copilot {
         SettingsFiles {
             user,
             project,
-            managed: Vec::new(),
+            managed: json_files(Path::new(POLICY_DIR)),
         }
     }
 
@@ -116,8 +120,23 @@ impl CodingAgent for Copilot {
         level == Level::Project
     }
 
-    fn off_switches(&self, _level: Level) -> &'static [(&'static str, bool)] {
-        &[("disableAllHooks", true)]
+    fn managed_files(
+        &self,
+        hook: &HookCommand,
+        _models: Option<Value>,
+    ) -> Result<Vec<ManagedFile>, SettingsError> {
+        let hooks = json!({ "version": HOOK_FILE_VERSION, "hooks": hook.hooks(HookOrigin::Settings) });
+        Ok(vec![ManagedFile::json(
+            &format!("{POLICY_DIR}/haltgate.json"),
+            &hooks,
+        )])
+    }
+
+    fn off_switches(&self, level: Level) -> &'static [(&'static str, bool)] {
+        match level {
+            Level::Managed => &[],
+            Level::User | Level::Project => &[("disableAllHooks", true)],
+        }
     }
 
     fn blocks_on_failure(&self, _handler: &Value) -> bool {

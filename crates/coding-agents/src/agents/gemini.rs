@@ -12,14 +12,14 @@ use haltgate_terminal::output;
 use serde_json::{Value, json};
 
 use crate::agent::{
-    Additions, AgentFields, CodingAgent, HookCommand, Launch, McpContext, McpNames, Profile, RedirectError,
-    RequestMatcher, SafePrompt, SettingsWriter, SkipReason, member,
+    Additions, AgentFields, CodingAgent, HookCommand, HookOrigin, Launch, ManagedFile, McpContext, McpNames,
+    Profile, RedirectError, RequestMatcher, SafePrompt, SettingsWriter, SkipReason, member,
 };
 use crate::base_urls::Upstreams;
 use crate::settings::handlers::Handler;
 use crate::settings::json::{Syntax, merge};
 use crate::settings::mcp::McpSettings;
-use crate::settings::{Level, SettingsFiles, directory, read};
+use crate::settings::{Level, SettingsError, SettingsFiles, directory, read};
 
 const SYSTEM_FILE: &str = if cfg!(target_os = "macos") {
     "/Library/Application Support/GeminiCli/settings.json"
@@ -94,6 +94,16 @@ impl CodingAgent for Gemini {
         true
     }
 
+    fn managed_files(
+        &self,
+        hook: &HookCommand,
+        _models: Option<Value>,
+    ) -> Result<Vec<ManagedFile>, SettingsError> {
+        let settings =
+            json!({ "hooksConfig": { "enabled": true }, "hooks": hook.hooks(HookOrigin::Settings) });
+        Ok(vec![ManagedFile::json(SYSTEM_FILE, &settings)])
+    }
+
     fn off_switches(&self, _level: Level) -> &'static [(&'static str, bool)] {
         &[("hooksConfig.enabled", false)]
     }
@@ -149,10 +159,11 @@ impl CodingAgent for Gemini {
     fn prepare_run(
         &self,
         _arguments: &[OsString],
-        _upstreams: &mut Upstreams,
+        upstreams: &mut Upstreams,
     ) -> Result<SettingsWriter, RedirectError> {
-        Ok(Box::new(|launch: &Launch<'_>| {
-            let home = configure(launch.arguments, launch.hook, launch.dir)?;
+        let has_key = upstreams.has_key("GEMINI_API_KEY");
+        Ok(Box::new(move |launch: &Launch<'_>| {
+            let home = configure(launch.arguments, launch.hook, launch.dir, has_key)?;
             Ok(Additions {
                 variables: Vec::from_iter(home),
                 ..Additions::default()
@@ -188,6 +199,7 @@ fn configure(
     arguments: &[OsString],
     hook: Option<&HookCommand>,
     home: &Path,
+    has_key: bool,
 ) -> io::Result<Option<(&'static str, String)>> {
     const HOME_VARIABLE: &str = "GEMINI_CLI_HOME";
     const SETTINGS_FILE: &str = "settings.json";
@@ -200,7 +212,7 @@ fn configure(
         && !other_methods
             .iter()
             .any(|name| variable(name).is_some_and(|value| value == "true"))
-        && variable("GEMINI_API_KEY").is_some();
+        && has_key;
     if needs_method {
         merge(
             &mut settings,

@@ -18,15 +18,20 @@ use haltgate_terminal::output;
 use serde_json::{Map, Value, json};
 
 use crate::agent::{
-    Additions, BLOCK_STATUS, CodingAgent, HookCommand, HookOrigin, Launch, McpNames, PendingVariable, Plugin,
-    Profile, RedirectError, RequestMatcher, SafePrompt, SettingsWriter, SkipReason,
+    Additions, BLOCK_STATUS, CodingAgent, HookCommand, HookOrigin, Launch, ManagedFile, McpNames,
+    PendingVariable, Plugin, Profile, RedirectError, RequestMatcher, SafePrompt, SettingsWriter, SkipReason,
 };
 use crate::base_urls::{Route, Upstreams, base_url};
 use crate::settings::json::{Syntax, items, merge, parse};
 use crate::settings::mcp::McpSettings;
 use crate::settings::options::has_flag;
-use crate::settings::{Level, SettingsFiles, directory, project_dirs, read, repository_root};
+use crate::settings::{Level, SettingsError, SettingsFiles, directory, project_dirs, read, repository_root};
 
+const MANAGED_DIR: &str = if cfg!(target_os = "macos") {
+    "/Library/Application Support/opencode"
+} else {
+    "/etc/opencode"
+};
 const CONTENT_VARIABLE: &str = "OPENCODE_CONFIG_CONTENT";
 /// Each built-in provider's ID, its API, the path after the SDK's base URL, and its key variables.
 const BUILT_IN: [(&str, Family, &str, &[&str]); 3] = [
@@ -82,7 +87,10 @@ impl CodingAgent for OpenCode {
     }
 
     fn other_settings_files(&self, _dir: &Path) -> SettingsFiles {
-        SettingsFiles::default()
+        SettingsFiles {
+            managed: vec![managed_plugin().into()],
+            ..SettingsFiles::default()
+        }
     }
 
     fn mcp_settings(&self, dir: &Path) -> McpSettings {
@@ -109,6 +117,19 @@ impl CodingAgent for OpenCode {
             command_words: plugin_command,
             skip_reason: plugin_skip_reason,
         })
+    }
+
+    fn managed_files(
+        &self,
+        hook: &HookCommand,
+        _models: Option<Value>,
+    ) -> Result<Vec<ManagedFile>, SettingsError> {
+        let plugin = managed_plugin();
+        let config = json!({ "plugin": [format!("file://{plugin}")] });
+        Ok(vec![
+            ManagedFile::new(&plugin, plugin_text(hook, HookOrigin::Settings)),
+            ManagedFile::json(&format!("{MANAGED_DIR}/opencode.json"), &config),
+        ])
     }
 
     fn off_switches(&self, _level: Level) -> &'static [(&'static str, bool)] {
@@ -191,6 +212,10 @@ fn config_files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
+fn managed_plugin() -> String {
+    format!("{MANAGED_DIR}/haltgate.js")
+}
+
 fn plugin_text(command: &HookCommand, origin: HookOrigin) -> String {
     let words = Value::from(command.words()).to_string();
     let line = format!(r#"const ORIGIN = "{}";"#, origin.name());
@@ -252,7 +277,7 @@ impl InlineConfig {
         for (id, api, suffix, keys) in BUILT_IN {
             let is_set_up = providers.contains_key(id)
                 || logins.as_ref().is_some_and(|logins| logins.get(id).is_some())
-                || keys.iter().any(|name| variable(name).is_some());
+                || keys.iter().any(|name| upstreams.has_key(name));
             let has_own_url = providers
                 .get(id)
                 .is_some_and(|settings| settings.pointer("/options/baseURL").is_some());

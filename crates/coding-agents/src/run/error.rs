@@ -93,7 +93,7 @@ impl Diagnostic for RunError {
                     .to_owned(),
             ),
             Self::Registration(_) => Some(
-                "check that the cluster is running, and that the HALTGATE_* variables are correct".to_owned(),
+                "check that the cluster is running, and your login or the HALTGATE_* variables".to_owned(),
             ),
             _ => None,
         }

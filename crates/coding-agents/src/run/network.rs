@@ -11,6 +11,7 @@ use haltgate_proxy::HttpsProxy;
 use haltgate_terminal::output;
 
 use crate::base_urls::Variables;
+use crate::settings::NODE_CA_VARIABLE;
 
 const LOOPBACK_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
 /// The variables that replace a client's CAs. Each is paired with the variables that clients fall
@@ -21,8 +22,6 @@ const CA_VARIABLES: [(&str, &[&str]); 4] = [
     ("REQUESTS_CA_BUNDLE", &["CURL_CA_BUNDLE"]),
     ("AWS_CA_BUNDLE", &["REQUESTS_CA_BUNDLE"]),
 ];
-/// Node.js adds the CAs in this variable to its own.
-const NODE_CA_VARIABLE: &str = "NODE_EXTRA_CA_CERTS";
 
 /// Returns the proxy variables of the command. It writes the files that they name to `dir`.
 pub fn variables(

@@ -11,9 +11,16 @@ use haltgate_terminal::output::{self, one_line};
 /// Costs are shown with at most four decimal places.
 const ROUNDING_NANOS: i64 = 100_000;
 
-pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_local: bool) {
+/// Prints the summary. `session_spend` replaces the sum in `totals`, which lacks the relayed calls.
+pub fn print(
+    totals: &Totals,
+    session_spend: Option<NanoUsd>,
+    budget: Option<NanoUsd>,
+    session_id: &str,
+    is_local: bool,
+) {
     let costs = totals.models.values().map(|model| model.cost);
-    let spent = round(costs.fold(NanoUsd::ZERO, NanoUsd::saturating_add));
+    let spent = round(session_spend.unwrap_or_else(|| costs.fold(NanoUsd::ZERO, NanoUsd::saturating_add)));
     let is_overspent = budget.is_some_and(|budget| spent > round(budget));
     let of_budget = match budget {
         Some(budget) => format!(" of ${budget}"),
@@ -35,6 +42,11 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
             part(model.cache_read_tokens, "cached"),
             model.output_tokens,
         ));
+    }
+    if totals.relayed > 0 {
+        let calls = count(totals.relayed, "call");
+        let note = session_spend.map_or(", whose charges are missing from this amount", |_| "");
+        lines.push(format!("  Sent {calls} to the central proxy{note}"));
     }
     for ((name, reason), denials) in &totals.denials {
         let (calls, name, reason) = (count(*denials, "call"), one_line(name), one_line(reason));

@@ -38,6 +38,9 @@ pub enum SetupError {
     /// The agent's prompt cannot answer approval requests.
     #[error("`--approvals client` needs the local node")]
     PromptNeedsLocalNode,
+    /// Managed files were requested, but there is no login that names the cluster.
+    #[error("--managed takes the cluster and its proxy from your login, but you are not signed in")]
+    ManagedNeedsLogin,
     /// Another file already has a hook. The fields are its path and a command to remove the hook.
     #[error("{0} already has a Haltgate hook, so each call would be checked twice")]
     DuplicateHook(PathBuf, String),
@@ -67,7 +70,10 @@ impl Diagnostic for SetupError {
             Self::NoCurrentDir(_) | Self::DuplicateHook(..) | Self::Record(_) | Self::Catalog(_) => {
                 ExitStatus::Failure
             }
-            Self::GuardNeedsLocalNode | Self::PromptNeedsLocalNode | Self::ApiKeyInHook => ExitStatus::Usage,
+            Self::GuardNeedsLocalNode
+            | Self::PromptNeedsLocalNode
+            | Self::ApiKeyInHook
+            | Self::ManagedNeedsLogin => ExitStatus::Usage,
         }
     }
 
@@ -81,15 +87,17 @@ impl Diagnostic for SetupError {
             Self::DuplicateHook(_, command) => {
                 Some(format!("keep that hook, or first remove it with `{command}`"))
             }
-            Self::GuardNeedsLocalNode => {
-                Some("ask the cluster's administrator to run `haltgate guard set SCOPE FILE`".to_owned())
-            }
+            Self::GuardNeedsLocalNode => Some(
+                "add --local, or ask the cluster's administrator to run `haltgate guard set SCOPE FILE`"
+                    .to_owned(),
+            ),
+            Self::ManagedNeedsLogin => Some("run `haltgate login URL`".to_owned()),
             Self::PromptNeedsLocalNode => Some("omit this option".to_owned()),
             Self::ApiKeyInHook => Some(
                 "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, and run this command again".to_owned(),
             ),
             Self::Cluster(_) => Some(
-                "check that the cluster is running, and that the HALTGATE_* variables are correct".to_owned(),
+                "check that the cluster is running, and your login or the HALTGATE_* variables".to_owned(),
             ),
             _ => None,
         }

@@ -289,7 +289,7 @@ impl Balance {
     }
 
     /// Renders the progress bar and the amounts that it shows.
-    fn progress(&self) -> Markup {
+    pub fn progress(&self) -> Markup {
         html! {
             div.progress {
                 @if let Some(limit) = self.limit {

@@ -34,10 +34,6 @@ pub async fn submit(query: QueryParams, ctx: PageContext, fields: CsrfForm) -> R
 }
 
 async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Result<Markup, RpcError> {
-    let days: u32 = fields
-        .text("days")
-        .parse()
-        .map_err(|_| ValidationError::new("days", "must be a number"))?;
     let agents = fields.text("agents");
     let agents = agents.split(',').map(str::trim).filter(|agent| !agent.is_empty());
     let tags = fields.text("tags");
@@ -50,7 +46,7 @@ async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Result<Markup, RpcError>
         request_id: fields.request_id(),
         identity: fields.text("identity"),
         agents: agents.map(str::to_owned).collect(),
-        ttl_seconds: days.saturating_mul(SECONDS_PER_DAY),
+        ttl_seconds: ttl_seconds(fields)?,
         shared_sessions: fields.text("shared_sessions") == "yes",
         label: fields.text("label"),
         team: fields.text("team"),
@@ -59,8 +55,18 @@ async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Result<Markup, RpcError>
             .collect::<Option<_>>()
             .ok_or_else(|| ValidationError::new("tags", "must have the form NAME=VALUE, NAME=VALUE"))?,
     };
-    let key = ctx.call(request).await?.key;
-    Ok(html! { "Copy this key now. It will not be shown again: " code { (key) } })
+    Ok(new_key(&ctx.call(request).await?.key))
+}
+
+/// Returns the lifetime of a new key from the form's `days` field.
+pub fn ttl_seconds(fields: &CsrfForm) -> Result<u32, ValidationError> {
+    let days = fields.text("days").parse::<u32>();
+    let days = days.map_err(|_| ValidationError::new("days", "must be a number"))?;
+    Ok(days.saturating_mul(SECONDS_PER_DAY))
+}
+
+pub fn new_key(key: &str) -> Markup {
+    html! { "Copy this key now. It will not be shown again: " code { (key) } }
 }
 
 async fn revoke(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static str, RpcError> {

@@ -324,6 +324,12 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::ConsoleEnded => "Console session ended",
         Kind::AuthoritiesSet => "Command-signing CAs replaced",
         Kind::PriceTableSet => "Price table replaced",
+        Kind::IssuerSet => "Issuer set",
+        Kind::IssuerProposed => "Issuer proposed",
+        Kind::IssuerDeleted => "Issuer deleted",
+        Kind::IssuerRolesRemoved => "Issuer roles removed",
+        Kind::SignedIn => "Sign-in",
+        Kind::SignedOut => "Sign-out",
         Kind::KeyRegistered => "Node signing key registered",
         Kind::KeyRotated => "Node signing key rotated",
         Kind::KeyRetired => "Node signing key retired",
@@ -414,6 +420,9 @@ fn detail_summary(detail: &Detail) -> String {
         Detail::ApiKeyIssued {
             holder, expires_at, ..
         }
+        | Detail::PersonalKeyIssued {
+            holder, expires_at, ..
+        }
         | Detail::TokenIssued {
             holder, expires_at, ..
         } => {
@@ -424,6 +433,8 @@ fn detail_summary(detail: &Detail) -> String {
         Detail::CredentialRevoked { holder, .. } | Detail::ConsoleEnded { holder, .. } => {
             format!("for {}", identity_name(holder))
         }
+        Detail::Issuer { name, .. } => name.clone(),
+        Detail::SignedIn { issuer, .. } => format!("with {issuer}"),
         Detail::LabelsCleared { labels } => {
             Vec::from_iter(labels.iter().map(|cleared| cleared.label.as_str())).join(", ")
         }

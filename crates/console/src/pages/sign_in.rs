@@ -68,7 +68,7 @@ pub async fn open_link(
             set_session_cookie(&mut response, &opened.secret);
             response
         }
-        Err(failure) => sign_in_page(&failure, None),
+        Err(failure) => sign_in_page(&failure, &[]),
     }
 }
 
@@ -130,13 +130,17 @@ pub fn reload_cross_site(request: &Parts) -> Option<Response> {
     Some(response)
 }
 
-/// Returns the sign-in page for an unauthenticated user. `provider` is the host name of the OIDC
-/// identity provider, if one is configured.
-pub fn sign_in_page(failure: &RpcError, provider: Option<&str>) -> Response {
+/// Returns the sign-in page for an unauthenticated user. `issuers` has the name and the host of
+/// each login issuer.
+pub fn sign_in_page(failure: &RpcError, issuers: &[(&str, &str)]) -> Response {
     let content = html! {
         h1 { "Sign in" }
         p.notice.warn role="alert" { (failure.message) }
-        @if let Some(host) = provider { (button_link(&url(OIDC_PATH), &format!("Sign in with {host}"))) }
+        @for (name, host) in issuers {
+            // Several issuers can have the same host.
+            @let label = if issuers.len() == 1 { host } else { name };
+            (button_link(&url(OIDC_PATH).query("issuer", name), &format!("Sign in with {label}")))
+        }
         p { "Run this command on a machine that has your certificate. It prints a link for that machine, which works once and expires after ten minutes." }
         pre { "haltgate console" }
         p { "To sign in on another device, add " code { "--link" } ". That link expires after one minute." }

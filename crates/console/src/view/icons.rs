@@ -12,6 +12,7 @@ pub const GUARD: &str = "M8 1.8l5.3 2v4c0 3-2.1 5.2-5.3 6.4C4.8 13 2.7 10.8 2.7 
 pub const AUDIT: &str = "M3.5 1.8h6l3 3v9.4h-9zM6 8h4M6 11h4";
 pub const CLUSTER: &str = "M2 2.5h12V7H2zM2 9h12v4.5H2zM4.5 4.75h1M4.5 11.25h1";
 pub const KEY: &str = "M8 10.5a3 3 0 1 1-6 0 3 3 0 0 1 6 0M7.2 8.3L13.5 2M11 4.5l2 2";
+pub const ACCOUNT: &str = "M11 5a3 3 0 1 1-6 0 3 3 0 0 1 6 0M2.5 14c.5-5 10.5-5 11 0";
 pub const STOP: &str = "M5.5 1.8h5l3.7 3.7v5l-3.7 3.7h-5l-3.7-3.7v-5zM6.5 6v4M9.5 6v4";
 pub const SEARCH: &str = "M11.5 7a4.5 4.5 0 1 1-9 0 4.5 4.5 0 0 1 9 0M10.3 10.3L14 14";
 pub const MENU: &str = "M2 4h12M2 8h12M2 12h12";

@@ -6,6 +6,7 @@ use haltgate_audit::detail::BalanceReading;
 use haltgate_audit::facts::DecisionInputs;
 use haltgate_decision::{NanoUsd, Reason, ToolName};
 use haltgate_wire::agent::labels::describe_findings;
+use haltgate_wire::proto::haltgate::admin::v1::Balance;
 use haltgate_wire::proto::shackle::v1::{AuditEntry, Verdict};
 use maud::{Markup, html};
 
@@ -149,6 +150,11 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
 
 /// Describes the recorded state of a balance.
 pub fn balance_sentence(balance: &BalanceReading) -> String {
+    past_balance_sentence(&haltgate_wire::admin::account::recorded_balance(balance))
+}
+
+/// Describes the state that a balance had at the time of a verdict.
+pub fn past_balance_sentence(balance: &Balance) -> String {
     let [spent, held, limit] =
         [&balance.spent, &balance.held, &balance.amount].map(|amount| quantity(amount, &balance.unit));
     let value = if balance.value.is_empty() {

@@ -7,10 +7,11 @@ use haltgate_wire::guard_config::file::GuardFileError;
 use tonic::Status;
 
 use crate::NodeError;
+use crate::saved_login::LoginError;
 
 const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, with a key from `haltgate \
-    access api-key issue` (for `haltgate dev`, run `. DIR/agent-env`); to use a local node instead, unset \
-    HALTGATE_URL, HALTGATE_API_KEY and HALTGATE_ENDPOINTS";
+    access api-key issue` (for `haltgate dev`, run `. DIR/agent-env`); to use your login or a local node \
+    instead, unset HALTGATE_URL, HALTGATE_API_KEY and HALTGATE_ENDPOINTS";
 
 /// The reason why an agent cannot use its cluster or the local node.
 #[derive(Debug, thiserror::Error)]
@@ -24,6 +25,9 @@ pub enum ConnectionError {
     /// The certificate or the endpoints are unusable.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// The saved login is missing or unusable.
+    #[error(transparent)]
+    Login(#[from] LoginError),
     /// A request failed.
     #[error(transparent)]
     Request(#[from] RequestError),
@@ -56,6 +60,7 @@ impl Diagnostic for ConnectionError {
             Self::File(error) => error.exit_status(),
             Self::Node(error) => error.exit_status(),
             Self::Open(error) => error.exit_status(),
+            Self::Login(error) => error.exit_status(),
             Self::Request(error) => error.exit_status(),
             Self::MissingVariable(_)
             | Self::MissingApiKey
@@ -71,6 +76,7 @@ impl Diagnostic for ConnectionError {
             Self::File(error) => error.hint(),
             Self::Node(error) => error.hint(),
             Self::Open(error) => error.hint(),
+            Self::Login(error) => error.hint(),
             Self::Request(error) => error.hint(),
             Self::MissingVariable(_)
             | Self::MissingApiKey

@@ -98,7 +98,8 @@ impl EnclosingRun {
     pub(super) fn uses(&self, cluster: Option<&Cluster>) -> bool {
         match (&self.cluster, cluster) {
             (None, None) => state_dir().is_ok_and(|dir| self.path.starts_with(dir)),
-            (own, other) => own.as_ref() == other,
+            (Some(own), Some(other)) => own.is_same(other),
+            (Some(_), None) | (None, Some(_)) => false,
         }
     }
 

@@ -195,7 +195,7 @@ fn sign_in_url(host: &str, port: u16, token: &ConsoleToken) -> String {
 }
 
 fn sign_in_page(reason: &str) -> Response {
-    haltgate_console::sign_in_page(&RpcError::new(Code::Unauthenticated, reason), None)
+    haltgate_console::sign_in_page(&RpcError::new(Code::Unauthenticated, reason), &[])
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ use tonic::{Status, Streaming};
 
 use crate::cluster::sessions::Session;
 use crate::failure::Failure;
+use crate::http::workload_token::{self, Claims};
 
 /// The most sessions in one stream. Adding a session reopens the stream, which reads them all again.
 const GROUP_SIZE_MAX: usize = 1_000;
@@ -82,6 +83,8 @@ pub struct StopSignal {
     control: watch::Receiver<Control>,
     /// The log index and the time of the request's verdict, once it has one.
     verdict: Option<(u64, Instant)>,
+    /// See [`Session::settlement_token`].
+    settlement_token: Option<Claims>,
 }
 
 impl StopSignal {
@@ -92,6 +95,20 @@ impl StopSignal {
 
     /// Completes when the request must stop.
     pub async fn stopped(&mut self) -> Failure {
+        match self
+            .settlement_token
+            .as_ref()
+            .map(|claims| claims.time_left(false))
+        {
+            None => self.stopped_by_cluster().await,
+            Some(Err(failure)) => failure,
+            Some(Ok(time_left)) => Box::pin(timeout(time_left, self.stopped_by_cluster()))
+                .await
+                .unwrap_or_else(|_| workload_token::expired()),
+        }
+    }
+
+    async fn stopped_by_cluster(&mut self) -> Failure {
         while let Some((log_index, time)) = self.verdict {
             {
                 let control = self.control.borrow_and_update();
@@ -139,7 +156,10 @@ impl HaltWatch {
             ));
             group
         });
-        group.subscribe(&session.id)
+        StopSignal {
+            settlement_token: session.settlement_token.clone(),
+            ..group.subscribe(&session.id)
+        }
     }
 
     /// Keeps a stream open for a group until the group is empty.
@@ -215,6 +235,7 @@ impl Group {
         StopSignal {
             control: member.control.subscribe(),
             verdict: None,
+            settlement_token: None,
         }
     }
 

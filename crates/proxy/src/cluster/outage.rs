@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use haltgate_client::{Client, error_detail};
 use haltgate_decision::Digest;
-use haltgate_wire::agent::proxy::CALLERS_MAX;
+use haltgate_wire::agent::proxy::{CALLERS_MAX, identity_session_key};
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
@@ -326,6 +326,8 @@ pub struct UnfundedCall {
 
 impl Fallback {
     pub fn new(outage: Option<&Arc<Outage>>, caller: &Caller) -> Self {
+        // The cluster has no record of a JWT, so it cannot issue a permit for one.
+        let outage = outage.filter(|_| caller.claims.is_none());
         Self(outage.zip(caller.api_key.as_ref()).map(|(outage, key)| {
             let key = key.expose();
             Arc::new(FallbackState {
@@ -396,8 +398,10 @@ impl Fallback {
         let state = self.0.as_ref()?;
         let view = state.outage.view.lock();
         let permit = view.callers.get(&state.id)?.permit.as_ref()?;
-        let is_valid =
-            Instant::now() < permit.until.min(view.until) && !permit.stopped_runs.contains(&state.run);
+        // The proxy does not know whether the key is a personal key.
+        let runs = [state.run.as_str(), identity_session_key(&state.run)];
+        let is_stopped = runs.iter().any(|run| permit.stopped_runs.contains(*run));
+        let is_valid = Instant::now() < permit.until.min(view.until) && !is_stopped;
         (is_valid && (!view.is_unreachable || view.is_forwarding())).then(|| Arc::clone(permit))
     }
 
@@ -525,6 +529,7 @@ mod tests {
             key: tenants.key("key"),
             organization: tenants.organization("acme".to_owned()),
             run: Digest::sha256(b"run"),
+            settlement_token: None,
         };
         let verdict = sp::PreExecResponse {
             verdict: sp::Verdict::Allow.into(),

@@ -12,6 +12,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use haltgate_client::{Client, OpenError};
 use haltgate_decision::{Digest, NanoUsd};
+use haltgate_wire::agent::proxy::{IDENTITY_SESSION_KEY, SESSION_KEY_PREFIX};
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
@@ -22,6 +23,8 @@ use crate::cluster::bounded_map::{self, BoundedMap};
 use crate::cluster::tenants::{Key, Organization, Tenants};
 use crate::failure::Failure;
 use crate::http::inbound::Caller;
+use crate::http::workload_token::Claims;
+use crate::relay::Relay;
 use crate::telemetry::metrics::Metrics;
 
 /// The cache has at most twice this number of sessions.
@@ -60,6 +63,9 @@ pub struct SingleRun {
     pub intercepts: bool,
     /// The [fixed prices](crate::Upstream::fixed_prices) for every upstream and intercepted host.
     pub fixed_prices: BTreeMap<String, NanoUsd>,
+    /// Takes the requests for a central proxy and for the default hosts of OpenAI, Anthropic and
+    /// Gemini. Its credential must have the same identity as the proxy's own.
+    pub relay: Option<Relay>,
 }
 
 /// Returns whether another integration, such as a hook, evaluates a tool call before it runs. The
@@ -89,8 +95,11 @@ pub struct Session {
     /// The caller's key. Under `haltgate run`, the key is empty.
     pub key: Arc<Key>,
     pub organization: Arc<Organization>,
-    /// Identifies the run, and stays the same if its session is replaced.
+    /// Identifies the run. It stays the same if an API key's session is replaced, or if a
+    /// workload's token is rotated.
     pub run: Digest,
+    /// The caller's JWT if `settlement_client` uses it, so that calls must end before it expires.
+    pub settlement_token: Option<Claims>,
 }
 
 impl Session {
@@ -183,6 +192,23 @@ impl Sessions {
         registration.await
     }
 
+    /// Checks that the cluster accepts the caller's credential, without opening a session.
+    pub async fn authenticate(&self, caller: &Caller) -> Result<(), Failure> {
+        let api_key = self.api_key(caller)?;
+        let _slot = self
+            .registrations
+            .reserve(self.key(caller)?.consumer_at(caller.address), 1)?;
+        let lookup = sp::RegisterRequest {
+            lookup_only: true,
+            ..register_request(caller, api_key)
+        };
+        let client = self.registration_client.with_api_key(api_key);
+        match Box::pin(client.register_request(lookup)).await {
+            Err(status) if status.code() != tonic::Code::NotFound => Err(status.into()),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
     /// Returns the caller's session if that needs no request to the cluster.
     pub fn cached(&self, caller: &Caller) -> Option<Arc<Session>> {
         let run = self.run(caller, self.api_key(caller).ok()?);
@@ -218,7 +244,8 @@ impl Sessions {
             (None, Some(key)) => Ok(key.expose()),
             (None, None) => {
                 let message = "The request has no Haltgate API key (hg_...). Send it in place of the \
-                               provider's key, or in the header x-haltgate-key.";
+                               provider's key, or in the header x-haltgate-key. Use that header for a \
+                               workload's JWT.";
                 Err(Failure::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message))
             }
         }
@@ -249,6 +276,7 @@ impl Sessions {
             Arc::clone(&self.tenants),
             self.has_certificate.then(|| self.client.clone()),
         );
+        let claims = caller.claims.clone().filter(|_| self.single_run.is_none());
         // A task continues even if the request that started it is canceled.
         let task = tokio::spawn(async move {
             // With the request ID of an earlier registration, the cluster would replay that response
@@ -273,6 +301,10 @@ impl Sessions {
                 tenants.warn_about_missing_isolation();
             }
             Ok(Arc::new(Session {
+                run: claims
+                    .as_ref()
+                    .map_or(run, |_| bounded_map::key(&[&response.session_id])),
+                settlement_token: claims.filter(|_| own_client.is_none()),
                 id: response.session_id,
                 settlement_client: own_client.unwrap_or_else(|| client.clone()),
                 client,
@@ -281,7 +313,6 @@ impl Sessions {
                 approval_waits,
                 organization,
                 key,
-                run,
             }))
         });
         let registration = task.map(|result| result.unwrap_or_else(|_| Err(Failure::internal())));
@@ -317,10 +348,11 @@ pub fn key_id(api_key: &str) -> &str {
 
 /// Returns the key of the caller's run. The requests that name no run share one.
 pub fn session_key(caller: &Caller, api_key: &str) -> String {
-    caller
-        .run
-        .clone()
-        .unwrap_or_else(|| format!("proxy:{}", key_id(api_key)))
+    match (&caller.run, &caller.claims) {
+        (Some(run), _) => run.clone(),
+        (None, Some(_)) => IDENTITY_SESSION_KEY.to_owned(),
+        (None, None) => format!("{SESSION_KEY_PREFIX}{}", key_id(api_key)),
+    }
 }
 
 fn register_request(caller: &Caller, api_key: &str) -> sp::RegisterRequest {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use haltgate_http_client::forwarding::{self, contains_api_key};
 use haltgate_http_client::{describe_error, trusted_client};
-use haltgate_model_api::{EndedBy, InvalidJson, InvalidResponse};
+use haltgate_model_api::{EndedBy, InvalidJson, InvalidResponse, Provider};
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
@@ -97,7 +97,7 @@ pub struct Forwarder {
     pub credential: Credential,
     /// Whether the client's Haltgate key is meant for the upstream. The proxy of a single run takes
     /// no keys, and its upstream can be another Haltgate proxy.
-    forwards_api_key: bool,
+    pub forwards_api_key: bool,
     pub client: reqwest::Client,
 }
 
@@ -130,7 +130,9 @@ impl Forwarder {
             trusted_client(&base_url, upstream.ca.as_deref()).map_err(|error| invalid(&error.to_string()))?;
         Ok(Self {
             client,
-            forwards_api_key: is_single_run && !upstream.is_managed(),
+            forwards_api_key: is_single_run
+                && !upstream.is_managed()
+                && base_url.host_str().and_then(Provider::from_host).is_none(),
             upstream,
             base_url,
             credential,

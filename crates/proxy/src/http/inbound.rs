@@ -20,6 +20,7 @@ use crate::capacity::Reservation;
 use crate::config::Secret;
 use crate::failure::Failure;
 use crate::http::compression::Compression;
+use crate::http::workload_token::{Claims, is_jwt};
 
 /// The headers in which the provider SDKs send their key.
 pub const KEY_HEADERS: [&str; 4] = ["authorization", "x-api-key", "x-goog-api-key", "api-key"];
@@ -47,7 +48,10 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The identity and the run that a request claims.
 #[derive(Debug, Default)]
 pub struct Caller {
+    /// An API key or a workload's JWT.
     pub api_key: Option<Secret>,
+    /// Set if `api_key` is a JWT.
+    pub claims: Option<Claims>,
     /// The session key, if the client identifies its run.
     pub run: Option<String>,
     pub agent: String,
@@ -62,19 +66,26 @@ pub struct Caller {
 
 impl Caller {
     /// Reads the caller from a request. `path_key` is the key in the path's prefix, if it has one.
-    pub fn read(path_key: Option<&str>, request: &Parts) -> Result<Self, Failure> {
+    /// Unless the upstream `is_managed`, a JWT in place of the provider's key can be the provider's.
+    pub fn read(path_key: Option<&str>, request: &Parts, is_managed: bool) -> Result<Self, Failure> {
         let headers = &request.headers;
         let query = request.uri.query().unwrap_or_default();
         let query_key = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "key");
-        let provider_keys = KEY_HEADERS
+        let mut provider_keys = KEY_HEADERS
             .iter()
             .filter_map(|name| header(headers, name)?.rsplit(' ').next())
             .chain(query_key.as_ref().map(|(_, key)| key.as_ref()));
-        let api_key = path_key
+        let api_key = header(headers, "x-haltgate-key")
             .into_iter()
-            .chain(header(headers, "x-haltgate-key"))
-            .chain(provider_keys)
-            .find(|key| is_api_key(key));
+            .chain(path_key)
+            .find(|key| is_api_key(key) || is_jwt(key))
+            .or_else(|| provider_keys.clone().find(|key| is_api_key(key)))
+            .or_else(|| {
+                provider_keys.find(|key| match is_managed {
+                    true => is_jwt(key),
+                    false => Claims::read(key).is_some_and(|claims| claims.has_default_audience()),
+                })
+            });
 
         let is_session_key = |key: &str| {
             (1..=SESSION_KEY_BYTES_MAX).contains(&key.len())
@@ -103,6 +114,7 @@ impl Caller {
         Ok(Self {
             address: request.extensions.get::<IpAddr>().copied(),
             api_key: api_key.map(Secret::new),
+            claims: api_key.and_then(Claims::read),
             run,
             agent: text("x-haltgate-agent"),
             team: lossy_text("x-haltgate-team"),
@@ -278,7 +290,7 @@ mod tests {
             ("/?alt=sse&key=hg%5Fa_b", &[], Some("hg_a_b")),
             ("/", &[("x-api-key", "sk-1")], None),
         ] {
-            let caller = Caller::read(None, &request("POST", uri, headers)).unwrap();
+            let caller = Caller::read(None, &request("POST", uri, headers), false).unwrap();
             assert_eq!(caller.api_key.as_ref().map(|key| key.expose()), expected);
         }
     }

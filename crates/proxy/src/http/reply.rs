@@ -56,6 +56,9 @@ enum Ending {
 }
 
 impl Reply {
+    /// The header with the code of one of the proxy's own errors.
+    pub const ERROR_HEADER: &str = "x-haltgate-error";
+
     /// Returns a reply, and the future that gives its response to the HTTP server.
     pub fn new() -> (Self, impl Future<Output = Result<Response<Body>, Cut>>) {
         let (sender, receiver) = oneshot::channel();
@@ -93,6 +96,16 @@ impl Reply {
         }
     }
 
+    /// Sends the head, and then the body of `response` as it arrives.
+    pub async fn copy_body(&mut self, mut response: reqwest::Response) -> reqwest::Result<()> {
+        self.send(Bytes::new()).await;
+        while let Some(chunk) = response.chunk().await? {
+            self.send(chunk).await;
+        }
+        self.finish(Bytes::new());
+        Ok(())
+    }
+
     /// Ends the response with `last`. Returns false if the client has disconnected.
     pub fn finish(&mut self, last: Bytes) -> bool {
         self.end(last, Ending::Complete)
@@ -126,6 +139,9 @@ impl Reply {
         // Otherwise a refused client could fill the proxy with idle connections.
         self.headers.insert(CONNECTION, HeaderValue::from_static("close"));
         self.describe_balance(failure.balance.as_deref());
+        if let Ok(code) = HeaderValue::from_str(&failure.code) {
+            self.headers.insert(Self::ERROR_HEADER, code);
+        }
         match failure.retry_after {
             Some(wait) => self.headers.insert(RETRY_AFTER, wait.as_secs().into()),
             None => self

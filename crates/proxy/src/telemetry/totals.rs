@@ -18,6 +18,8 @@ const OTHER: &str = "other";
 pub struct Totals {
     /// The number of requests for a supported path, including those that were refused.
     pub requests: u64,
+    /// The number of model calls that went to a central proxy, whose usage is not in `models`.
+    pub relayed: u64,
     /// The usage of each model.
     pub models: BTreeMap<String, ModelTotals>,
     /// The number of denials by model or tool, and by reason.
@@ -84,6 +86,10 @@ impl TotalsHandle {
         model.cost = model.cost.saturating_add(cost);
         model.estimated_calls += u64::from(usage.is_estimated);
         model.has_fallback_price |= has_fallback_price;
+    }
+
+    pub(crate) fn record_relayed(&self) {
+        self.0.lock().relayed += 1;
     }
 
     pub(crate) fn record_refusal(&self) {

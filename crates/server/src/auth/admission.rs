@@ -21,8 +21,8 @@ use haltgate_wire::{Code, RpcError};
 use tonic::metadata::MetadataMap;
 
 use crate::auth::failure_audit::AuthFailureLog;
-use crate::auth::rbac::{Target, describe_allowed, permits};
-use crate::auth::revocation::RevocationChecker;
+use crate::auth::rbac::{Target, acting_identity, describe_allowed, permits};
+use crate::auth::revocation::{CredentialError, RevocationChecker};
 use crate::identity::Identity;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::connections::ConnectionTable;
@@ -65,6 +65,17 @@ impl RequestContext {
         self
     }
 
+    /// Switches to another role of the caller if that role also permits `other` on `target`. A
+    /// handler calls this if it reveals more to the users who may call `other`.
+    pub fn preferring(&self, other: Rpc, target: Target<'_>) -> Self {
+        let permits_both = |role: &&Identity| permits(role, self.rpc, target) && permits(role, other, target);
+        let identity = self.caller.roles.iter().find(permits_both);
+        Self {
+            identity: identity.unwrap_or(&self.identity).clone(),
+            ..self.clone()
+        }
+    }
+
     /// Attaches the command signature from the request metadata, together with the connection's
     /// certificate chain. The state machine verifies the signature when it applies the command.
     pub fn with_signature(mut self, metadata: &MetadataMap) -> Result<Self, RpcError> {
@@ -102,10 +113,16 @@ impl RequestContext {
                     ..token.holder.clone()
                 };
             }
-            PresentedCredential::ApiKey(id, _) | PresentedCredential::Console(id, _) => Some(id.clone()),
-            PresentedCredential::Certificate { .. }
-            | PresentedCredential::Oidc
-            | PresentedCredential::Absent => None,
+            PresentedCredential::Jwt(token) => {
+                return Principal {
+                    proxy: self.caller.proxy.clone(),
+                    ..token.holder.clone()
+                };
+            }
+            PresentedCredential::ApiKey(id, _)
+            | PresentedCredential::Login(id)
+            | PresentedCredential::Console(id, _) => Some(id.clone()),
+            PresentedCredential::Certificate { .. } | PresentedCredential::Absent => None,
         };
         let principal = self.identity.principal();
         let keys = self
@@ -189,6 +206,7 @@ impl Admission {
         timeout: Duration,
     ) -> Result<RequestContext, RpcError> {
         let identity = self.authenticate(caller)?;
+        let identity = acting_identity(&caller.roles, rpc, |role| self.must_sign(role)).unwrap_or(identity);
         let arrived = Instant::now();
         let ctx = RequestContext {
             permit: None,
@@ -205,7 +223,17 @@ impl Admission {
         if let PresentedCredential::Token(_, token) = &caller.credential {
             self.check_token_limits(&ctx, token)?;
         }
+        if rpc == Rpc::TokensIssue && caller.is_signed_in() {
+            let reason = "a login cannot issue service tokens, because they would outlive it; use a client certificate";
+            return Err(self.deny(&ctx, "role", reason.to_owned()));
+        }
         Ok(ctx)
+    }
+
+    /// Returns whether a user is known to need signatures. The state machine enforces them.
+    fn must_sign(&self, user: &Identity) -> bool {
+        let trust_store = self.node.reader().row::<TrustStore>(&()).ok().flatten();
+        trust_store.is_some_and(|store| !store.accepts_unsigned(&user.to_string()))
     }
 
     /// Checks the limits that apply to a service token in addition to its role. The state
@@ -229,9 +257,17 @@ impl Admission {
             Rpc::CredentialsIssue if token.token_access != Some(TokenAccess::WithApiKeys) => {
                 "this service token cannot issue API keys; issue a token with `--allow-api-keys`"
             }
+            // The owner of an issuer can create credentials for agents.
+            Rpc::IssuersSet if token.token_access != Some(TokenAccess::WithApiKeys) => {
+                "this service token cannot set issuers; issue a token with `--allow-api-keys`"
+            }
             // Revoking a user or another token could disconnect them from the kill switch.
             rpc if must_sign
-                && (!rpc.is_stop() || matches!(rpc, Rpc::IdentitiesRevoke | Rpc::TokensRevoke)) =>
+                && (!rpc.is_stop()
+                    || matches!(
+                        rpc,
+                        Rpc::IdentitiesRevoke | Rpc::TokensRevoke | Rpc::IssuersDelete
+                    )) =>
             {
                 "the cluster has `require_signed_commands` set, and a service token cannot sign; exempt \
                  its exact identity with `haltgate access command-signing set --signing-exempt`"
@@ -247,13 +283,20 @@ impl Admission {
         let kind = match caller.credential {
             PresentedCredential::ApiKey(..)
             | PresentedCredential::Token(..)
+            | PresentedCredential::Login(_)
             | PresentedCredential::Delegation(..) => "key",
-            PresentedCredential::Console(..) | PresentedCredential::Oidc => "console",
+            PresentedCredential::Console(..) => "console",
+            PresentedCredential::Jwt(_) => "jwt",
             PresentedCredential::Certificate { .. } | PresentedCredential::Absent => "certificate",
         };
         let identity = identity.map_err(|reason| self.unauthenticated(kind, reason))?;
         let checked = self.revocation.check_and_record(caller, &self.failures);
-        checked.map_err(|error| self.unauthenticated(kind, error))?;
+        checked.map_err(|error| match error {
+            CredentialError::KeyHolderChanged | CredentialError::IssuerChanged => {
+                RpcError::unavailable(error)
+            }
+            error => self.unauthenticated(kind, error),
+        })?;
         Ok(identity)
     }
 
@@ -280,7 +323,10 @@ impl Admission {
         if permits(&ctx.identity, ctx.rpc, target) {
             return Ok(());
         }
-        let allowed = describe_allowed(ctx.rpc);
+        let mut allowed = describe_allowed(ctx.rpc);
+        if ctx.identity.is_member() {
+            allowed.push_str("; to see your own spend and budgets, run `haltgate whoami`");
+        }
         let reason = format!(
             "permission denied for {}: its credential is valid, but {allowed}",
             ctx.principal().name

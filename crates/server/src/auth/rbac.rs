@@ -49,9 +49,33 @@ pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
     has_role && may_access_target
 }
 
+/// Returns the identity with which a user who has several `roles` calls `rpc`, or `None` if no role
+/// permits it. If several are equally suitable, this is the first one.
+pub fn acting_identity(
+    roles: &[Identity],
+    rpc: Rpc,
+    must_sign: impl Fn(&Identity) -> bool,
+) -> Option<&Identity> {
+    let may_call = |identity: &Identity, rpc| permits(identity, rpc, Target::CheckedLater);
+    let permitted = roles.iter().filter(|identity| may_call(identity, rpc));
+    permitted.min_by_key(|identity| {
+        let needs_ownership = rpc == Rpc::GuardsPut && !may_call(identity, Rpc::GuardsPutBundle);
+        // Such a user cannot sign, so a role that is exempt from signing can do more.
+        let needs_signature = !rpc.is_stop() && must_sign(identity);
+        (
+            needs_ownership,
+            identity.organization().is_some(),
+            needs_signature,
+        )
+    })
+}
+
 /// Describes the roles that may call `rpc`, for use in error messages.
 pub fn describe_allowed(rpc: Rpc) -> String {
     let row = allowed_roles(rpc);
+    if row.organization == MEMBERS.organization {
+        return "this operation requires a login; run `haltgate login URL`".to_owned();
+    }
     let roles = |roles: &[Role]| Vec::from_iter(roles.iter().map(|role| role.as_str())).join(", ");
     let mut allowed = Vec::new();
     if row.agents {
@@ -75,7 +99,7 @@ struct AllowedRoles {
     nodes: bool,
 }
 
-use Role::{Admin, Approver, Auditor, Detector, Operator};
+use Role::{Admin, Approver, Auditor, Detector, Member, Operator};
 
 const DENY_ALL: AllowedRoles = AllowedRoles {
     agents: false,
@@ -122,6 +146,16 @@ const APPROVE: AllowedRoles = all_users(&[Approver]);
 /// Revoking a remembered answer only restricts, so it does not need an approver.
 const FORGET_ANSWER: AllowedRoles = all_users(&[Operator, Approver, Admin]);
 const READ: AllowedRoles = all_users(&[Operator, Approver, Auditor, Admin]);
+/// A user's own account.
+const MEMBERS: AllowedRoles = AllowedRoles {
+    organization: &[Member],
+    ..DENY_ALL
+};
+/// Opening and ending one's own console sessions.
+const USE_CONSOLE: AllowedRoles = AllowedRoles {
+    organization: &[Operator, Approver, Auditor, Admin, Member],
+    ..READ
+};
 /// The state machine limits approvers and auditors to the guards that they own.
 const PUT_GUARD: AllowedRoles = all_users(&[Operator, Approver, Auditor, Admin]);
 /// Recorded arguments can contain customer data, which operators do not need for their work.
@@ -144,6 +178,7 @@ const MONITOR: AllowedRoles = AllowedRoles {
 };
 /// Reading the data of all organizations.
 const CLUSTER_AUDIT: AllowedRoles = cluster_users(&[Auditor, Admin]);
+const CLUSTER_USERS: AllowedRoles = cluster_users(&[Operator, Approver, Auditor, Admin]);
 const CLUSTER_READ: AllowedRoles = cluster_users(&[Operator, Auditor, Admin]);
 const CLUSTER_OPERATE: AllowedRoles = cluster_users(&[Operator, Admin]);
 /// Operations that could weaken the audit log or change which credentials are trusted.
@@ -223,10 +258,11 @@ mod tests {
     use haltgate_decision::OrganizationId;
     use haltgate_wire::rpc::Rpc;
 
-    use super::{Target, permits};
+    use super::{Target, acting_identity, permits};
+    use crate::identity::caller::{Caller, PresentedCredential};
     use crate::identity::{Identity, Role};
 
-    const CALLERS: [&str; 14] = [
+    const CALLERS: [&str; 15] = [
         "org/acme/proxy/p",
         "cluster/proxy/p",
         "org/acme/agent/bot-1",
@@ -236,6 +272,7 @@ mod tests {
         "org/acme/auditor/p",
         "org/acme/admin/p",
         "org/acme/detector/p",
+        "org/acme/member/p",
         "cluster/approver/p",
         "cluster/operator/p",
         "cluster/auditor/p",
@@ -350,6 +387,7 @@ mod tests {
                 CommandKind::IssueKey => Rpc::CredentialsIssue,
                 CommandKind::ReinstateIdentity => Rpc::IdentitiesReinstate,
                 CommandKind::RetireKey => Rpc::ClusterRetireKey,
+                CommandKind::SetIssuer => Rpc::IssuersSet,
                 CommandKind::SetPriceTable => Rpc::ClusterSetPriceTable,
                 CommandKind::ActivateVersion => Rpc::ClusterActivateVersion,
                 CommandKind::ChangeMembers => Rpc::ClusterRemove,
@@ -365,6 +403,37 @@ mod tests {
                     "{caller} {kind}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn user_with_several_roles_acts_with_the_most_suitable_one() {
+        let roles = [
+            "org/acme/member",
+            "org/acme/operator",
+            "org/acme/admin",
+            "cluster/auditor",
+        ];
+        let paths = roles.map(|role| format!("{role}/ada"));
+        let caller = Caller::signed_in(
+            &paths,
+            std::net::Ipv4Addr::LOCALHOST.into(),
+            PresentedCredential::Absent,
+        )
+        .unwrap();
+        let must_sign = |identity: &Identity| identity.to_string() != "org/acme/operator/ada";
+        for (rpc, expected) in [
+            (Rpc::AccountRevokeKey, Some("org/acme/member/ada")),
+            (Rpc::SessionsList, Some("cluster/auditor/ada")),
+            (Rpc::HaltsEngage, Some("org/acme/admin/ada")),
+            (Rpc::BudgetsSet, Some("org/acme/operator/ada")),
+            (Rpc::GuardsPut, Some("org/acme/operator/ada")),
+            (Rpc::ApprovalsDecide, None),
+            (Rpc::ClusterRetireKey, None),
+            (Rpc::PreExec, None),
+        ] {
+            let actual = acting_identity(&caller.roles, rpc, must_sign).map(ToString::to_string);
+            assert_eq!(actual.as_deref(), expected, "{rpc:?}");
         }
     }
 

@@ -11,13 +11,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use haltgate_cluster::{Clock as _, Node, SystemClock};
 use haltgate_decision::CredentialId;
 use haltgate_state_machine::query;
-use haltgate_state_machine::row::RevokedCredential;
+use haltgate_state_machine::row::issuer::IssuerState;
+use haltgate_state_machine::row::{Credential, Read as _, RevokedCredential};
 use haltgate_store::injected_bug;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 
 use crate::auth::failure_audit::AuthFailureLog;
-use crate::identity::caller::{Caller, PresentedCredential};
+use crate::identity::caller::{Caller, PresentedCredential, WorkloadToken};
 use crate::tls::{Tls, unix_now};
 
 /// Checks callers against expiry times, the current CAs and the cluster's revocation list.
@@ -55,6 +56,20 @@ pub enum CredentialError {
         "the service token has expired or was revoked; create a new one with `haltgate access token issue`"
     )]
     TokenEnded,
+    #[error("this login has expired or was ended; sign in again with `haltgate login`")]
+    LoginEnded,
+    #[error(
+        "this personal key is suspended because its owner has not signed in recently; run `haltgate login`"
+    )]
+    SignInDue,
+    #[error("the team or the agent of this personal key has changed; reconnect")]
+    KeyHolderChanged,
+    #[error("the token has expired, or its issuer has withdrawn its signing key; get a new token")]
+    JwtEnded,
+    #[error("the token's issuer is no longer trusted")]
+    IssuerDeleted,
+    #[error("the settings of the token's issuer have changed; reconnect")]
+    IssuerChanged,
     #[error("this console session has ended; sign in again")]
     ConsoleSessionEnded,
     #[error("the certificate that opened this console session was revoked")]
@@ -111,13 +126,29 @@ impl RevocationChecker {
     /// trusted. It also fails if the replicated state cannot be read (fail closed).
     pub fn check(&self, caller: &Caller) -> Result<(), CredentialError> {
         match &caller.credential {
-            PresentedCredential::Absent | PresentedCredential::Oidc => {}
+            PresentedCredential::Absent => {}
+            PresentedCredential::Jwt(token) => self.check_jwt(token, caller.proxy.is_some())?,
             PresentedCredential::Certificate {
                 not_after,
                 chain,
                 verified_at,
             } => self.check_certificate(*not_after, chain, verified_at)?,
-            PresentedCredential::ApiKey(id, _) => self.check_exists(id, CredentialError::ApiKeyEnded)?,
+            PresentedCredential::ApiKey(id, attribution) => {
+                let Some(key) = self.valid_credential(id)? else {
+                    return Err(match self.unexpired_personal_key(id) {
+                        Some(_) => CredentialError::SignInDue,
+                        None => CredentialError::ApiKeyEnded,
+                    });
+                };
+                // A stream keeps the holder that the key had when the stream was opened.
+                if key.is_personal_key()
+                    && (key.holder.attribution != *attribution
+                        || !caller.revocation_keys.contains(&key.holder.name))
+                {
+                    return Err(CredentialError::KeyHolderChanged);
+                }
+            }
+            PresentedCredential::Login(id) => self.check_exists(id, CredentialError::LoginEnded)?,
             PresentedCredential::Delegation(id, stored) => {
                 self.check_exists(id, CredentialError::DelegationEnded)?;
                 if stored.expires_at <= SystemClock::default().now()
@@ -149,6 +180,22 @@ impl RevocationChecker {
         }
     }
 
+    fn check_jwt(&self, token: &WorkloadToken, is_proxied: bool) -> Result<(), CredentialError> {
+        if !token.is_valid(is_proxied) {
+            return Err(CredentialError::JwtEnded);
+        }
+        let issuer = token
+            .holder
+            .issuer
+            .as_ref()
+            .ok_or(CredentialError::IssuerDeleted)?;
+        match self.node.reader().cached().get::<IssuerState>(&issuer.name)? {
+            Some(current) if current.revision == issuer.revision => Ok(()),
+            Some(_) => Err(CredentialError::IssuerChanged),
+            None => Err(CredentialError::IssuerDeleted),
+        }
+    }
+
     /// Checks the expiry time and, if necessary, the chain of a certificate. `verified_at` is the
     /// TLS generation in which the chain was last verified. Verification is expensive, so it is
     /// repeated only after the generation has changed, for example because the CAs were reloaded.
@@ -175,8 +222,25 @@ impl RevocationChecker {
     /// Checks that the cluster still has a valid credential with this ID, and returns the error
     /// `otherwise` if it does not.
     fn check_exists(&self, id: &CredentialId, otherwise: CredentialError) -> Result<(), CredentialError> {
-        let credential = query::credential(&self.node.reader().cached(), id)?;
-        credential.map(drop).ok_or(otherwise)
+        self.valid_credential(id)?.map(drop).ok_or(otherwise)
+    }
+
+    fn valid_credential(&self, id: &CredentialId) -> Result<Option<Credential>, CredentialError> {
+        let rows = self.node.reader().cached();
+        Ok(match query::credential(&rows, id)? {
+            // A user whom the issuer has removed must also lose access while log time stands still.
+            Some(found) if found.user.is_some() || found.holder.delegated_session().is_some() => {
+                query::credential_at(&rows, id, SystemClock::default().now())?
+            }
+            found => found,
+        })
+    }
+
+    /// Returns a personal key that has neither expired nor been revoked. If such a key is not valid,
+    /// its owner must sign in again.
+    pub fn unexpired_personal_key(&self, id: &CredentialId) -> Option<Credential> {
+        let stored = self.node.reader().row::<Credential>(id).ok().flatten();
+        stored.filter(|key| key.is_personal_key() && key.expires_at > SystemClock::default().now())
     }
 
     /// Returns the revocation list that this node has applied, and passes changes on to the TLS

@@ -36,7 +36,7 @@ pub(crate) fn overlay(
         // A variable that names no section belongs to the CLI and is ignored. An unknown key in a
         // known section is a typo.
         let match_section = |(section, keys): &Keys| {
-            let key = name.strip_prefix(&section.replace('.', "_"))?.strip_prefix('_')?;
+            let key = name.strip_prefix(*section)?.strip_prefix('_')?;
             Some((*section, *keys, key))
         };
         let Some((section, keys, key)) = sections.iter().find_map(match_section) else {

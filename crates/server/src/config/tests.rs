@@ -230,74 +230,36 @@ fn environment_overrides_file() {
 }
 
 #[test]
-fn oidc_section_must_be_complete() {
-    const OIDC: &str = r#"
-[console.oidc]
-issuer = "https://id.example"
-client_id = "haltgate"
-client_secret_file = "oidc.secret"
-claims = { organization = "org", role = "role", name = "login" }
-"#;
-    let config = read(&format!("{MINIMAL}{OIDC}"), &[]).unwrap();
-    let oidc = config.console.oidc.as_ref().unwrap();
+fn issuer_connection_covers_only_the_urls_under_its_prefix() {
+    let table = |url: &str| format!("\n[[issuer_connections]]\nurl = '{url}'\ntoken_file = 'token'\n");
+    let config = read(&format!("{MINIMAL}{}", table("https://id.example/")), &[]).unwrap();
+    let connection = &config.issuer_connections[0];
     assert_eq!(
-        oidc.client_secret_file.as_deref(),
-        Some(Path::new("/etc/haltgate/oidc.secret"))
+        connection.token_file.as_deref(),
+        Some(Path::new("/etc/haltgate/token"))
     );
-    assert_eq!(oidc.claims.name, "login");
-    assert!(config.console.enabled);
-    assert!(read(MINIMAL, &[]).unwrap().console.oidc.is_none());
-    // Each row has a text in `OIDC`, its replacement, and a text that the error must contain.
-    let rows = [
-        ("issuer = \"https://id.example\"", "", "issuer"),
-        ("client_id = \"haltgate\"", "", "client_id"),
-        ("https://", "http://", "console.oidc.issuer"),
-        ("\"haltgate\"", "\"\"", "console.oidc.client_id"),
-        (
-            "client_id",
-            "scopes = \"email\"\nclient_id",
-            "console.oidc.scopes",
-        ),
-        ("client_id", "name_claim = \"x\"\nclient_id", "name_claim"),
-        ("name = ", "names = ", "names"),
-        ("organization = \"org\", ", "", "console.oidc.claims"),
-        ("organization = \"org\", role = \"role\", ", "", "console.oidc"),
-        (
-            "client_id",
-            "role_mappings = [{ claim = \"a\", value = \"b\", identity = \"org/acme/*\" }]\nclient_id",
-            "console.oidc.role_mappings",
-        ),
-        (
-            "client_id",
-            "role_mappings = [{ claim = \"a\", identity = \"org/acme/admin/*\" }]\nclient_id",
-            "value",
-        ),
-    ];
-    for (old, new, expected) in rows {
-        let text = format!("{MINIMAL}{}", OIDC.replacen(old, new, 1));
-        let error = read(&text, &[]).map(drop).unwrap_err().to_string();
-        assert!(error.contains(expected), "{expected}: {error}\n{text}");
+    let covers = |rest: &str| connection.covers(&format!("https://id.example{rest}"));
+    for rest in ["", "/", "/.well-known/keys", "/keys?tenant=a%20b"] {
+        assert!(covers(rest), "{rest}");
     }
-    let by_variables = [
-        ("HALTGATE_CONSOLE_OIDC_ISSUER", "https://id.example"),
-        ("HALTGATE_CONSOLE_OIDC_CLIENT_ID", "7"),
-        (
-            "HALTGATE_CONSOLE_OIDC_CLAIMS",
-            "{ organization = \"org\", role = \"role\" }",
-        ),
-        ("HALTGATE_CONSOLE_ENABLED", "false"),
-    ];
-    let config = read(MINIMAL, &by_variables).unwrap();
-    let oidc = config.console.oidc.unwrap();
-    assert_eq!((oidc.client_id.as_str(), oidc.claims.name.as_str()), ("7", "sub"));
-    assert!(!config.console.enabled);
-    let misspelled = read(MINIMAL, &[("HALTGATE_CONSOLE_OIDC_CLIENTID", "x")]).map(drop);
-    assert!(
-        misspelled
-            .unwrap_err()
-            .to_string()
-            .contains("unknown setting console.oidc.clientid")
-    );
+    for rest in [
+        ".evil.example/",
+        "@evil.example/",
+        ":8443/",
+        "/../a",
+        "/%2e%2e/a",
+        "/\\a",
+    ] {
+        assert!(!covers(rest), "{rest}");
+    }
+    for tables in [
+        table("https://"),
+        table("id.example"),
+        table("https://id.example").repeat(2),
+    ] {
+        let error = read(&format!("{MINIMAL}{tables}"), &[]).map(drop).unwrap_err();
+        assert!(error.to_string().contains("issuer_connections.url"), "{error}");
+    }
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! `wire` crate, proposes a command or reads the state, and builds the response. The `.proto` files
 //! document the behavior of each RPC.
 
+pub mod account;
 pub mod agent;
 pub mod approvals;
 pub mod arguments;
@@ -18,6 +19,7 @@ pub mod detectors;
 pub mod guards;
 pub mod halts;
 pub mod identities;
+pub mod issuers;
 mod pre_exec_stream;
 pub mod sessions;
 mod tickets;

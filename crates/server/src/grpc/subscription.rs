@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use haltgate_decision::{OrganizationId, SessionId};
-use haltgate_state_machine::Event;
 use haltgate_state_machine::row::{Approval, Session};
+use haltgate_state_machine::{Event, query};
 use haltgate_wire::RpcError;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, watch};
@@ -30,6 +30,7 @@ const IDLE_CHECKS_MAX: usize = 16;
 /// after 90 seconds without one.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REVOCATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the task that passes the events that this node applies to its subscriptions.
 pub fn dispatch(state: Arc<ServerState>) -> impl Future<Output = ()> {
@@ -49,7 +50,7 @@ pub fn dispatch(state: Arc<ServerState>) -> impl Future<Output = ()> {
                 }
             }
         };
-        tokio::join!(forward, watch_leader(&state));
+        tokio::join!(forward, watch_leader(&state), watch_revocations(&state));
     }
 }
 
@@ -86,6 +87,26 @@ async fn watch_leader(state: &ServerState) {
         if is_leaderless {
             state.subscribers.publish_gap();
         }
+    }
+}
+
+/// Makes idle streams check their credential as soon as the revocation list or an issuer changes.
+async fn watch_revocations(state: &ServerState) {
+    let (mut last_epoch, mut last_seen) = (None, None);
+    loop {
+        let epoch = state.node.progress().halt_epoch;
+        if last_epoch.replace(epoch) != Some(epoch) {
+            // Halts also change the epoch, but must not wake the streams that they do not affect.
+            let seen = state
+                .cluster
+                .read_local(|view| Ok((query::revocation_keys(view)?, query::issuers(view)?)))
+                .ok();
+            if seen != last_seen {
+                last_seen = seen;
+                state.subscribers.wake_all().await;
+            }
+        }
+        tokio::time::sleep(REVOCATION_POLL_INTERVAL).await;
     }
 }
 

@@ -1,8 +1,8 @@
 //! Authenticates the callers of the HTTP admin API, and applies the limits for users.
 //!
-//! A caller presents a service token or a client certificate. Cookies are never read here. A
-//! browser presents a client certificate automatically, so those requests are also checked for
-//! cross-site request forgery (CSRF).
+//! A caller presents a service token, a login token or a client certificate. Cookies are never read
+//! here. A browser presents a client certificate automatically, so those requests are also checked
+//! for cross-site request forgery (CSRF).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,8 +90,11 @@ async fn serve(State(endpoint): State<Endpoint>, request: Request, next: Next) -
     Ok(Response::from_parts(parts, body.into()))
 }
 
-/// Returns the holder of the request's service token or, if it has none, the connection's client.
+/// Returns the holder of the request's token or, if it has none, the connection's client.
 async fn authenticate(http: &HttpState, request: &Parts) -> Result<Arc<Caller>, RpcError> {
+    if let Some(user) = http.login_owner(request).await? {
+        return Ok(user);
+    }
     let connection = request.extensions.get::<Arc<Caller>>();
     let connection = connection.ok_or_else(|| RpcError::internal(NO_CALLER))?;
     let reject = |reason: &str| http.state.admission.unauthenticated("key", reason);
@@ -151,6 +154,7 @@ async fn token_holder(
     let stored =
         stored.ok_or_else(|| reject("unknown service token: it has expired or was copied incorrectly"))?;
     Ok(Caller {
+        roles: Vec::new(),
         proxy: None,
         identity: Identity::for_token(&stored.holder.name),
         address: connection.address,

@@ -26,8 +26,7 @@ use haltgate_state_machine::row::{CONSOLE_IDLE_TIMEOUT, CONSOLE_TOUCH_INTERVAL, 
 use haltgate_wire::RpcError;
 use haltgate_wire::rpc::Rpc;
 
-use crate::auth::rbac::{Target, permits};
-use crate::config::ConfigError;
+use crate::auth::rbac::{Target, acting_identity, permits};
 use crate::http::oidc;
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::Identity;
@@ -39,14 +38,11 @@ use crate::net::connection;
 const EXTEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the routes of the console.
-///
-/// # Errors
-/// Fails if a file named in `[console.oidc]` cannot be used.
-pub fn routes(http: &Arc<HttpState>, rpc_client: RpcClient) -> Result<Router, ConfigError> {
+pub fn routes(http: &Arc<HttpState>, rpc_client: RpcClient) -> Router {
     let pages = haltgate_console::router(rpc_client)
         .layer(from_fn_with_state(Arc::clone(http), authenticate_user))
-        .merge(oidc::routes(http)?);
-    Ok(pages.layer(from_fn(haltgate_console::security_headers)))
+        .merge(oidc::routes(http));
+    pages.layer(from_fn(haltgate_console::security_headers))
 }
 
 /// Authenticates the user and attaches the result to the request.
@@ -55,8 +51,7 @@ async fn authenticate_user(State(http): State<Arc<HttpState>>, request: Request,
         return next.run(request).await;
     }
     let (mut parts, body) = request.into_parts();
-    let sign_in_page =
-        |failure| haltgate_console::sign_in_page(&failure, http.state.config.console.provider());
+    let sign_in_page = |failure| oidc::sign_in_page(&http, &failure);
     let (caller, user) = match http.user(&parts).await {
         Ok(authenticated) => authenticated,
         Err(failure) => {
@@ -103,11 +98,15 @@ impl HttpState {
         if login == Login::Browser && link.is_none() && is_interactive(request) {
             self.extend_session(&caller);
         }
-        let is_permitted = |rpc: &&Rpc| permits(identity, **rpc, Target::CheckedLater);
+        let acting = |rpc| acting_identity(&caller.roles, rpc, |_| false);
+        let is_permitted =
+            |rpc: &&Rpc| permits(acting(**rpc).unwrap_or(identity), **rpc, Target::CheckedLater);
+        // Forms are prefilled for the role that will submit them.
+        let operator = acting(Rpc::HaltsEngage).unwrap_or(identity);
         let user = AuthenticatedUser {
             name: identity.to_string(),
-            approver_name: None,
-            organization: identity.organization().map(|id| id.as_str().to_owned()),
+            approver_name: acting(Rpc::ApprovalsDecide).map(ToString::to_string),
+            organization: operator.organization().map(|id| id.as_str().to_owned()),
             allowed_rpcs: Rpc::ALL.iter().filter(is_permitted).copied().collect(),
             login,
             signed_in_ago: self.signed_in_ago(&caller),
@@ -125,6 +124,7 @@ impl HttpState {
     ) -> Result<Option<Arc<Caller>>, RpcError> {
         let found = self.credential(connection, token.id()).await?;
         let found = found.filter(|found| found.secret == token.digest());
+        let is_from_issuer = found.as_ref().is_some_and(|found| found.user.is_some());
         let Some((holder, console)) = found.and_then(|found| Some((found.holder, found.console?))) else {
             return Ok(None);
         };
@@ -132,15 +132,22 @@ impl HttpState {
         if console.is_link != is_link {
             return Ok(None);
         }
-        let identity = Identity::parse_user(&holder.name).map_err(|reason| self.unauthenticated(reason))?;
-        let certificate = connection.identity.as_ref().ok();
-        if certificate.is_some_and(|presented| presented.to_string() != holder.name) {
+        let credential =
+            PresentedCredential::Console(token.id().clone(), Box::new(browser_key(token.secret())));
+        let mut caller = if is_from_issuer {
+            self.signed_in_user(connection, holder.name, credential)?
+        } else {
+            let identity =
+                Identity::parse_user(&holder.name).map_err(|reason| self.unauthenticated(reason))?;
+            Caller::new(identity, connection.address, credential)
+        };
+        if let Ok(presented) = &connection.identity
+            && connection.identity != caller.identity
+            && !caller.roles.contains(presented)
+        {
             let reason = "the client certificate and the console session belong to different users; close the browser and use only one of them";
             return Err(self.unauthenticated(reason));
         }
-        let credential =
-            PresentedCredential::Console(token.id().clone(), Box::new(browser_key(token.secret())));
-        let mut caller = Caller::new(identity, connection.address, credential);
         // Revoking the certificate that opened the session also ends the session.
         caller.revocation_keys.splice(..0, console.revocation_keys);
         Ok(Some(Arc::new(caller)))

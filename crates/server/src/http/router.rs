@@ -5,9 +5,9 @@
 //! authentication.
 //!
 //! HTTP/2 requests are gRPC calls. They are authenticated in the same way as the HTTP API, and can
-//! reach only the agent service.
+//! reach only the agent service. The other services need a login token.
 //!
-//! This serves gRPC clients that have only an API key. Accepting them on the gRPC port would let
+//! This serves gRPC clients that have no certificate. Accepting them on the gRPC port would let
 //! anyone without a certificate compete with operators for that port.
 
 use std::sync::Arc;
@@ -22,20 +22,24 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use haltgate_cluster::QuotaKey;
 use haltgate_http_api::{Problem, RpcClient, Rpcs};
+use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::RevokedCredential;
 use haltgate_wire::rpc::Rpc;
 use haltgate_wire::{Code, RpcError};
 use tower::ServiceExt as _;
 
+use crate::auth::revocation::CredentialError;
 use crate::config::ConfigError;
 use crate::http::admin_api;
 use crate::http::console_auth;
+use crate::http::oauth;
 use crate::http::slack_buttons;
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::http::websocket;
 use crate::identity::Identity;
-use crate::identity::bearer_credential::{ApiKey, TOKEN_PREFIX};
+use crate::identity::bearer_credential::{ApiKey, LOGIN_PREFIX, TOKEN_PREFIX};
 use crate::identity::caller::{Caller, PresentedCredential};
+use crate::issuers::jwt::is_jwt;
 use crate::net::connection;
 use crate::state::ServerState;
 use crate::state::cluster_access::storage_error;
@@ -45,12 +49,12 @@ use crate::telemetry::metrics::Metrics;
 /// Returns all HTTP routes. They call the gRPC services in `rpcs`.
 ///
 /// # Errors
-/// Fails if a file named in `[console.oidc]` cannot be used.
+/// Fails if a file named in `[[issuer_connections]]` cannot be used.
 pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigError> {
-    let http = Arc::new(HttpState::new(Arc::clone(state)));
+    let http = Arc::new(HttpState::new(Arc::clone(state))?);
     let rpc_client = RpcClient::new(rpcs.clone(), state.metrics.clone());
     let console_routes = match state.config.console.enabled {
-        true => console_auth::routes(&http, rpc_client.clone())?,
+        true => console_auth::routes(&http, rpc_client.clone()),
         false => Router::new(),
     };
     let slack_routes = slack_buttons::routes(&http, rpc_client.clone());
@@ -62,6 +66,7 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
     let all = api_routes
         .merge(admin_routes)
         .merge(websocket_routes)
+        .merge(oauth::routes(&http))
         .merge(console_routes)
         .merge(slack_routes);
     Ok(all.layer(from_fn_with_state((http, rpcs), serve)))
@@ -70,7 +75,12 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
 /// Serves an HTTP/2 request as a gRPC call, and passes other requests on.
 async fn serve(State((http, rpcs)): State<(Arc<HttpState>, Rpcs)>, request: Request, next: Next) -> Response {
     if request.version() == Version::HTTP_2 {
-        return Box::pin(serve_grpc(&http, rpcs, request)).await;
+        let served = Box::pin(serve_grpc(&http, rpcs, request)).await;
+        return served.unwrap_or_else(|error| {
+            let mut response: Response = error.to_status().into_http();
+            http.state.health.add_leader_hint(response.headers_mut());
+            response
+        });
     }
     let mut response = record_metrics(&http.state.metrics, request, next).await;
     disable_proxy_buffering(response.headers_mut());
@@ -78,32 +88,36 @@ async fn serve(State((http, rpcs)): State<(Arc<HttpState>, Rpcs)>, request: Requ
     response
 }
 
-/// Serves a call to the agent service.
-async fn serve_grpc(http: &HttpState, rpcs: Rpcs, request: Request) -> Response {
+/// Serves an agent's call to the agent service, or a login's call to another service.
+async fn serve_grpc(http: &HttpState, rpcs: Rpcs, request: Request) -> Result<Response, RpcError> {
     let (mut parts, body) = request.into_parts();
-    let admitted = async {
-        if !Rpc::from_route(parts.uri.path()).is_some_and(Rpc::is_agent_rpc) {
-            let reason = "over HTTP/2, this port serves only the gRPC service shackle.v1.ShackleDaemon; use \
-                HTTP/1.1 for the HTTP API, or the gRPC port and a client certificate for other services";
-            return Err(RpcError::new(Code::PermissionDenied, reason));
-        }
-        let caller = http.caller(&parts).await?;
-        // Reject the caller before its message is read.
-        http.state.admission.authenticate(&caller)?;
-        Ok(caller)
+    let caller = match Rpc::from_route(parts.uri.path()) {
+        Some(rpc) if rpc.is_agent_rpc() => Some(http.caller(&parts).await?),
+        Some(_) => http.login_owner(&parts).await?,
+        None => None,
     };
-    match admitted.await {
-        Ok(caller) => parts.extensions.insert(caller),
-        Err(error) => {
-            let mut response: Response = error.to_status().into_http();
-            http.state.health.add_leader_hint(response.headers_mut());
-            return response;
-        }
+    let caller = caller.ok_or_else(|| {
+        let reason = "over HTTP/2 and without a login, this port serves only the gRPC service \
+            shackle.v1.ShackleDaemon; use HTTP/1.1 for the HTTP API, and `haltgate login` or the gRPC port \
+            and a client certificate for other services";
+        RpcError::new(Code::PermissionDenied, reason)
+    })?;
+    // Reject the caller before its message is read.
+    http.state.admission.authenticate(&caller)?;
+    let user_queue = caller.is_signed_in().then(|| http.queues.for_caller(&caller));
+    parts.extensions.insert(caller);
+    let call = rpcs.oneshot(Request::from_parts(parts, tonic::body::Body::new(body)));
+    let result = match user_queue {
+        // The request runs on the main runtime, so that a halt does not wait behind agents' calls.
+        Some(queue) => http
+            .user_runtime
+            .spawn(queue.run(call))
+            .await
+            .map_err(RpcError::internal)?,
+        None => call.await,
     };
-    let Ok(response) = rpcs
-        .oneshot(Request::from_parts(parts, tonic::body::Body::new(body)))
-        .await;
-    response.map(axum::body::Body::new)
+    let Ok(response) = result;
+    Ok(response.map(axum::body::Body::new))
 }
 
 /// Sets a header that makes a reverse proxy forward each event immediately. By default, nginx
@@ -184,11 +198,16 @@ fn api_key(headers: &HeaderMap) -> Option<&str> {
 }
 
 impl HttpState {
-    /// Returns the holder of the request's API key or, if it has none, the connection's client.
+    /// Returns the holder of the request's API key or JWT, or else the connection's client.
     pub(super) async fn caller(&self, request: &Parts) -> Result<Arc<Caller>, RpcError> {
         let connection = request.extensions.get::<Arc<Caller>>();
         let connection = connection.ok_or_else(|| RpcError::internal(NO_CALLER))?;
         match api_key(&request.headers) {
+            Some(text) if is_jwt(text) => {
+                let token = self.workload_token(connection, text).await?;
+                let presented = PresentedCredential::Jwt(Arc::clone(&token));
+                self.bearer(connection, token.identity.clone(), &token.holder, presented)
+            }
             Some(key) => self.key_holder(connection, key).await,
             None => Ok(Arc::clone(connection)),
         }
@@ -198,6 +217,10 @@ impl HttpState {
     /// reveals nothing about the secret.
     async fn key_holder(&self, connection: &Arc<Caller>, key: &str) -> Result<Arc<Caller>, RpcError> {
         let reject = |reason: &str| self.state.admission.unauthenticated("key", reason);
+        if key.starts_with(LOGIN_PREFIX) {
+            let reason = "a login token cannot make an agent's calls; create a personal key with `haltgate access api-key issue`";
+            return Err(reject(reason));
+        }
         if key.starts_with(TOKEN_PREFIX) {
             let reason =
                 "a service token is valid only for the paths under /v1/admin/ that /v1/openapi.json lists";
@@ -213,11 +236,14 @@ impl HttpState {
             return Err(reject("this API key was revoked; ask an admin for a new one"));
         }
         let credential = self.credential(connection, &key.id).await?;
-        // Console tokens and service tokens must not be usable as API keys.
-        let credential = credential.filter(|found| found.token_access.is_none());
-        let credential = credential.filter(|found| found.secret == key.digest() && found.console.is_none());
+        let credential = credential.filter(|found| found.secret == key.digest() && found.is_api_key());
         let credential = credential.ok_or_else(|| {
-            reject("unknown API key: it has expired, was revoked or was copied incorrectly")
+            match self.state.admission.revocation.unexpired_personal_key(&key.id) {
+                Some(found) if found.secret == key.digest() => {
+                    reject(&CredentialError::SignInDue.to_string())
+                }
+                _ => reject("unknown API key: it has expired, was revoked or was copied incorrectly"),
+            }
         })?;
         let identity =
             Identity::from_holder(&credential.holder).map_err(|reason| reject(&reason.to_string()))?;
@@ -226,6 +252,17 @@ impl HttpState {
             Some(_) => PresentedCredential::Delegation(key.id, Box::new(credential)),
             None => PresentedCredential::ApiKey(key.id, holder.attribution.clone()),
         };
+        self.bearer(connection, identity, &holder, presented)
+    }
+
+    /// Returns the caller for a valid API key or JWT, if it may be used on this connection.
+    fn bearer(
+        &self,
+        connection: &Caller,
+        identity: Identity,
+        holder: &Principal,
+        presented: PresentedCredential,
+    ) -> Result<Arc<Caller>, RpcError> {
         let mut caller = Caller {
             revocation_keys: holder.revocation_keys().cloned().collect(),
             ..Caller::new(identity, connection.address, presented)
@@ -249,8 +286,8 @@ impl HttpState {
                 caller.proxy = Some(proxy.to_string());
             }
             Ok(other) if other.to_string() != holder.name => {
-                return Err(reject(
-                    "the client certificate and the API key belong to different identities; present only one of them",
+                return Err(self.state.admission.unauthenticated(
+                    "key", "the client certificate and the API key belong to different identities; present only one of them",
                 ));
             }
             Ok(_) | Err(_) => {}

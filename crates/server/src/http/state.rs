@@ -5,21 +5,29 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use haltgate_cluster::QuotaPool;
-use haltgate_decision::CredentialId;
+use haltgate_decision::{CredentialId, Digest};
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::Credential;
 use haltgate_wire::RpcError;
 use tokio::runtime::Handle;
 use tonic::body::Body;
 
-use crate::identity::caller::Caller;
+use crate::config::ConfigError;
+use crate::identity::caller::{Caller, WorkloadToken};
+use crate::issuers::Issuers;
+use crate::issuers::connections::Connections;
 use crate::limits::fair_scheduler::FairQueues;
 use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody};
+use crate::limits::token_bucket::BoundedMap;
 use crate::state::ServerState;
 use crate::state::cluster_access::storage_error;
 
 /// The timeout for looking up a credential in the cluster.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of sign-ins that wait for an issuer at the same time.
+const CONCURRENT_LOGINS_MAX: usize = 64;
+/// The number of verified JWTs that stay cached, which is one for each connection by default.
+const CACHED_TOKENS: usize = 20_000;
 
 /// The error message for a request without a [`Caller`], which the listener always attaches.
 pub const NO_CALLER: &str = "internal error: the request has no connection information";
@@ -31,19 +39,28 @@ pub struct HttpState {
     pub user_runtime: Handle,
     /// The queues of console requests on that runtime.
     pub queues: FairQueues,
+    pub issuers: Arc<Issuers>,
+    /// Limits the number of sign-ins that wait for an issuer.
+    pub logins: Arc<QuotaPool>,
+    /// The verified JWTs, by their digest.
+    pub workload_tokens: BoundedMap<Digest, Arc<WorkloadToken>>,
     /// The memory for incomplete request bodies.
     body_quota: Arc<QuotaPool>,
 }
 
 impl HttpState {
     /// Creates the state. This must be called on the main runtime.
-    pub fn new(state: Arc<ServerState>) -> Self {
-        Self {
+    pub fn new(state: Arc<ServerState>) -> Result<Self, ConfigError> {
+        let connections = Connections::new(&state.config.issuer_connections)?;
+        Ok(Self {
+            issuers: Issuers::start(state.cluster.clone(), connections),
+            logins: state.admission.pools.create("logins", CONCURRENT_LOGINS_MAX),
+            workload_tokens: BoundedMap::new(CACHED_TOKENS),
             user_runtime: Handle::current(),
             queues: FairQueues::new(),
             body_quota: state.admission.pools.create("request_memory", INCOMING_BYTES_MAX),
             state,
-        }
+        })
     }
 
     /// Renders a console page on the main runtime instead of the agent runtime. A user who is
@@ -75,6 +92,16 @@ impl HttpState {
             Request::from_parts(parts, axum::body::Body::new(body)),
             reservation,
         )
+    }
+
+    /// Waits until this node has applied all committed changes, such as a new issuer. It does nothing
+    /// for a client that has sent too many unknown credentials.
+    pub async fn catch_up(&self, connection: &Caller) -> Result<(), RpcError> {
+        if self.state.limits.check_unknown_credential(connection).is_err() {
+            return Ok(());
+        }
+        let read = Box::pin(self.state.node.read(LOOKUP_TIMEOUT, |_| ())).await;
+        read.map_err(|error| self.state.cluster.unavailable(&error))
     }
 
     /// Looks up an API key or a console session. A new one may not be applied on this node yet, so a

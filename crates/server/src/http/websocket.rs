@@ -81,7 +81,12 @@ async fn upgrade(
     admission.authorize(&caller, Rpc::PreExec, Duration::ZERO)?;
     connection::admit(&mut request.extensions, &caller, false)?;
     // Any web page can open a WebSocket, and a browser presents its certificate automatically.
-    if request.headers.contains_key(ORIGIN) && !matches!(caller.credential, PresentedCredential::ApiKey(..)) {
+    if request.headers.contains_key(ORIGIN)
+        && !matches!(
+            caller.credential,
+            PresentedCredential::ApiKey(..) | PresentedCredential::Jwt(_)
+        )
+    {
         let reason = "a WebSocket request that has an Origin header must authenticate with an API key";
         return Err(RpcError::new(Code::PermissionDenied, reason).into());
     }

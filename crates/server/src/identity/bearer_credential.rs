@@ -12,6 +12,8 @@ use haltgate_decision::{CredentialId, Digest};
 const PREFIX: &str = "hg_";
 /// The prefix of a service token. It extends that of API keys, so one scanner rule finds both.
 pub const TOKEN_PREFIX: &str = "hg_svc_";
+/// The prefix of a login token.
+pub const LOGIN_PREFIX: &str = "hg_login_";
 const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 /// The number of base62 characters that encode 128 random bits.
 const ID_LENGTH: usize = 22;
@@ -69,18 +71,25 @@ impl ApiKey {
     }
 }
 
-/// A service token, including its secret. It has the form of an API key with a different prefix.
-#[derive(Debug)]
-pub struct ServiceToken(ApiKey);
+/// A service token, including its secret.
+pub type ServiceToken = AdminToken<false>;
+/// The token of a login, including its secret.
+pub type LoginToken = AdminToken<true>;
 
-impl ServiceToken {
+/// A token for the admin API. It has the form of an API key with a different prefix.
+#[derive(Debug)]
+pub struct AdminToken<const IS_LOGIN: bool>(ApiKey);
+
+impl<const IS_LOGIN: bool> AdminToken<IS_LOGIN> {
+    const PREFIX: &'static str = if IS_LOGIN { LOGIN_PREFIX } else { TOKEN_PREFIX };
+
     pub fn generate() -> Self {
         Self(ApiKey::generate())
     }
 
     /// Parses a token that a caller presented. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
-        ApiKey::parse(&format!("{PREFIX}{}", text.strip_prefix(TOKEN_PREFIX)?)).map(Self)
+        ApiKey::parse(&format!("{PREFIX}{}", text.strip_prefix(Self::PREFIX)?)).map(Self)
     }
 
     pub fn id(&self) -> &CredentialId {
@@ -89,7 +98,7 @@ impl ServiceToken {
 
     /// Returns the complete token, including the secret.
     pub fn expose(&self) -> String {
-        self.0.expose().replacen(PREFIX, TOKEN_PREFIX, 1)
+        self.0.expose().replacen(PREFIX, Self::PREFIX, 1)
     }
 
     /// Returns the digest of the secret, which is the form that the cluster stores.

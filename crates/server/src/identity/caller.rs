@@ -1,20 +1,25 @@
 //! The client of a connection or request, and the credential that it presented.
 
 use std::net::IpAddr;
-use std::sync::atomic::AtomicU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use haltgate_audit::Signer;
-use haltgate_cluster::QuotaKey;
-use haltgate_decision::{Attribution, CredentialId};
+use haltgate_cluster::{Clock as _, QuotaKey, SystemClock};
+use haltgate_decision::{Attribution, CredentialId, DurationNs, Timestamp};
+use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::Credential;
 use rustls_pki_types::CertificateDer;
 
-use crate::identity::{Identity, IdentityError, quota_key};
+use crate::identity::{Identity, IdentityError, Role, quota_key};
 
 /// The client that sent a request. It is stored in the request's extensions.
 #[derive(Debug)]
 pub struct Caller {
     pub identity: Result<Identity, IdentityError>,
+    /// All identities of a user who signed in through an issuer, starting with `identity`, which is
+    /// the most privileged. It is empty for all other callers.
+    pub roles: Vec<Identity>,
     pub address: IpAddr,
     /// The key under which the caller's use of shared resources is counted.
     pub quota_key: QuotaKey,
@@ -31,9 +36,8 @@ pub struct Caller {
 pub enum PresentedCredential {
     /// The client presented no credential of its own.
     Absent,
-    /// The OIDC identity provider has just authenticated the user. This is used only to create a
-    /// console login link.
-    Oidc,
+    /// The JWT of a workload.
+    Jwt(Arc<WorkloadToken>),
     /// A TLS client certificate.
     Certificate {
         /// The expiry time in Unix seconds. Open connections are rejected after it.
@@ -52,9 +56,36 @@ pub enum PresentedCredential {
     /// A service token and its stored form. The caller's `identity` has the token's role and
     /// organization and the issuer's user name.
     Token(CredentialId, Box<Credential>),
+    /// The token of a login, which is checked like an API key.
+    Login(CredentialId),
     /// A console session or login link, which is checked like an API key. The `Signer` is derived
     /// from the console token and signs the user's admin commands.
     Console(CredentialId, Box<Signer>),
+}
+
+/// A workload's JWT that this node has verified.
+#[derive(Debug)]
+pub struct WorkloadToken {
+    pub identity: Identity,
+    /// The agent with its team and user, and the revision of the issuer that mapped the claims.
+    pub holder: Principal,
+    pub expires_at: Timestamp,
+    /// Set when the issuer no longer publishes the key that signed the token.
+    pub is_key_withdrawn: Arc<AtomicBool>,
+}
+
+impl WorkloadToken {
+    /// Returns how long a token is accepted after it has expired. An LLM proxy refuses new requests
+    /// with an expired token itself, but needs the token until the responses in progress have ended.
+    pub const fn grace(is_proxied: bool) -> DurationNs {
+        DurationNs::from_secs(if is_proxied { 3_600 } else { 0 })
+    }
+
+    /// Returns whether the token has not expired and its key is still published.
+    pub fn is_valid(&self, is_proxied: bool) -> bool {
+        SystemClock::default().now() < self.expires_at.plus(Self::grace(is_proxied))
+            && !self.is_key_withdrawn.load(Ordering::Acquire)
+    }
 }
 
 impl Caller {
@@ -66,8 +97,42 @@ impl Caller {
             credential,
             revocation_keys: vec![identity.to_string()],
             identity: Ok(identity),
+            roles: Vec::new(),
             proxy: None,
         }
+    }
+
+    /// Creates the caller for a user who signed in through an issuer and has these identity paths.
+    pub fn signed_in(
+        paths: &[String],
+        address: IpAddr,
+        credential: PresentedCredential,
+    ) -> Result<Self, IdentityError> {
+        const ORDER: [Role; 5] = [
+            Role::Admin,
+            Role::Operator,
+            Role::Auditor,
+            Role::Approver,
+            Role::Member,
+        ];
+
+        let roles = paths.iter().map(|path| Identity::parse_user(path));
+        let mut roles = roles.collect::<Result<Vec<_>, _>>()?;
+        roles.sort_by_key(|identity| {
+            let has_role = |other: &Role| matches!(identity, Identity::User { role, .. } if role == other);
+            (identity.organization().is_some(), ORDER.iter().position(has_role))
+        });
+        let first = roles.first().cloned().ok_or(IdentityError::Missing)?;
+        Ok(Self {
+            roles,
+            revocation_keys: paths.to_vec(),
+            ..Self::new(first, address, credential)
+        })
+    }
+
+    /// Returns whether the caller is a user who signed in through an issuer.
+    pub fn is_signed_in(&self) -> bool {
+        !self.roles.is_empty()
     }
 
     pub fn is_agent(&self) -> bool {

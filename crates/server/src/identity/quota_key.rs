@@ -16,7 +16,7 @@ pub fn for_identity(identity: &Identity) -> QuotaKey {
     };
     let key = QuotaKey::new(organization, &identity.to_string());
     match identity {
-        Identity::User { .. } => key.reserved(),
+        Identity::User { .. } if !identity.is_member() => key.reserved(),
         _ => key,
     }
 }

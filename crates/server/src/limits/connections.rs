@@ -45,7 +45,7 @@ pub struct ConnectionTable {
     max: usize,
     /// The part of `max` that is left for evicted connections that have not closed yet.
     margin: usize,
-    /// Agents, sidecars and proxies.
+    /// Agents, sidecars, proxies, and members, of whom there can be as many as agents.
     agents: Arc<QuotaPool>,
     /// The users who belong to an organization.
     users: Arc<QuotaPool>,
@@ -137,8 +137,9 @@ impl ConnectionTable {
 
     /// Returns the pool of a caller, or `None` if the caller has no identity.
     fn pool_of(&self, caller: &Caller) -> Option<&Arc<QuotaPool>> {
-        Some(match caller.identity.as_ref().ok()?.organization() {
-            _ if caller.is_agent() => &self.agents,
+        let identity = caller.identity.as_ref().ok()?;
+        Some(match identity.organization() {
+            _ if caller.is_agent() || identity.is_member() => &self.agents,
             Some(_) => &self.users,
             None => &self.cluster,
         })

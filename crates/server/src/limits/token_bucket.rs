@@ -1,6 +1,6 @@
-//! A keyed token bucket rate limiter, and a set with the same bounded storage.
+//! A keyed token bucket rate limiter, and a set and a map with the same bounded storage.
 //!
-//! Callers control the keys, so both types evict unused keys instead of growing without limit.
+//! Callers control the keys, so these types evict unused keys instead of growing without limit.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -42,6 +42,31 @@ impl<K: Hash + Eq> BoundedSet<K> {
 impl<K> Default for BoundedSet<K> {
     fn default() -> Self {
         Self(Mutex::new(Generations::new(KEYS_MAX)))
+    }
+}
+
+/// A cache that evicts the keys that have not been used recently.
+#[derive(Debug)]
+pub struct BoundedMap<K, V>(Mutex<Generations<K, V>>);
+
+impl<K: Hash + Eq, V: Clone> BoundedMap<K, V> {
+    /// Creates a map that keeps at least `keys` keys, and at most twice as many.
+    pub fn new(keys: usize) -> Self {
+        Self(Mutex::new(Generations::new(keys)))
+    }
+
+    pub fn get(&self, key: &K) -> Option<V> {
+        let mut known = self.0.lock();
+        if let Some(value) = known.young.get(key) {
+            return Some(value.clone());
+        }
+        let (key, value) = known.old.remove_entry(key)?;
+        Some(known.entry(key, value).clone())
+    }
+
+    pub fn insert(&self, key: K, value: V) {
+        let initial = value.clone();
+        *self.0.lock().entry(key, initial) = value;
     }
 }
 

@@ -350,6 +350,7 @@ async fn handshake(
     };
     revocation_keys.extend(identity.as_ref().ok().map(ToString::to_string));
     let caller = Arc::new(Caller {
+        roles: Vec::new(),
         proxy: None,
         quota_key: match &identity {
             Ok(identity) => quota_key::for_identity(identity),

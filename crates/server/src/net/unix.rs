@@ -57,6 +57,7 @@ pub fn incoming(
             // Clients whose user ID is unavailable share one quota.
             let user = stream.peer_cred().map_or(u32::MAX, |peer| peer.uid());
             let caller = Arc::new(Caller {
+                roles: Vec::new(),
                 proxy: None,
                 identity: Err(IdentityError::Missing),
                 address: IpAddr::V4(Ipv4Addr::LOCALHOST),

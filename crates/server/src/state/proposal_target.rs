@@ -9,10 +9,10 @@ use haltgate_state_machine::command::{
     ChangeBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport, EndConsole,
     EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
     PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn, ResetLatch, RetireKey,
-    RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetPriceTable, SetRevocation,
+    RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetIssuer, SetPriceTable, SetRevocation,
     ViewArguments,
 };
-use haltgate_state_machine::command::{ChargeOutageUsage, RenewProxyLease};
+use haltgate_state_machine::command::{ChargeOutageUsage, IssuePersonalKey, RenewProxyLease, SignOut};
 
 use crate::auth::rbac::{
     Target, budget_write_target, guard_write_target, holder_target, organization_target, scope_target,
@@ -65,9 +65,12 @@ targets! {
     PutBundle        => |_| Target::CheckedLater;
     RetireKey        => |_| Target::Cluster;
     SetAuthorities   => |_| Target::Cluster;
+    SetIssuer        => |_| Target::Cluster;
     SetPriceTable    => |_| Target::Cluster;
     SetRevocation    => |_| Target::CheckedLater;
     IssueCredential  => |command| holder_target(&command.holder);
+    IssuePersonalKey => |_| Target::CheckedLater;
+    SignOut          => |_| Target::CheckedLater;
     IssueToken       => |_| Target::CheckedLater;
     RevokeToken      => |_| Target::CheckedLater;
     RevokeCredential => |_| Target::CheckedLater;

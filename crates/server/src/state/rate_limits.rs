@@ -35,6 +35,8 @@ const ERRORS_PER_SECOND: u32 = 100;
 /// Each of them causes a lookup on the leader, so the limit protects the leader as well as slowing
 /// brute-force attacks.
 const UNKNOWN_CREDENTIALS_PER_SECOND: u32 = 10;
+/// The sign-in requests per second from one client network. Each causes a request to an issuer.
+const SIGN_INS_PER_SECOND: u32 = 20;
 
 /// The rate limiters and the load shedder of a node.
 pub struct RateLimits {
@@ -43,6 +45,7 @@ pub struct RateLimits {
     sessions: RateLimiter<(Arc<str>, SessionId)>,
     errors: RateLimiter<QuotaKey>,
     unknown_credentials: RateLimiter<Arc<str>>,
+    sign_ins: RateLimiter<Arc<str>>,
     parsed_params: Arc<QuotaPool>,
     metrics: Arc<Metrics>,
 }
@@ -55,6 +58,7 @@ impl RateLimits {
             sessions: RateLimiter::new(limits.calls_per_second_per_session),
             errors: RateLimiter::new(ERRORS_PER_SECOND),
             unknown_credentials: RateLimiter::new(UNKNOWN_CREDENTIALS_PER_SECOND),
+            sign_ins: RateLimiter::new(SIGN_INS_PER_SECOND),
             parsed_params: pools.create("argument_memory", PARSED_PARAMS_BYTES_MAX),
             metrics,
         }
@@ -103,6 +107,14 @@ impl RateLimits {
             .unknown_credentials
             .take(connection.quota_key.name(), Instant::now());
         taken.map_err(|wait| self.refuse("unknown_keys", subject, wait))
+    }
+
+    /// Waits until the client's network may send a sign-in request. The caller must limit the number
+    /// of requests that wait.
+    pub async fn wait_for_sign_in(&self, connection: &Caller) {
+        let (key, now) = (connection.quota_key.name(), Instant::now());
+        self.sign_ins.spend(Arc::clone(&key), 1, now);
+        tokio::time::sleep(self.sign_ins.debt(key, now)).await;
     }
 
     /// Counts a client error, and waits if the caller causes too many (tarpitting). The wait ends

@@ -191,6 +191,17 @@ impl Subscribers {
         }
     }
 
+    /// Wakes every stream without a change, which makes it check its caller's credential.
+    pub async fn wake_all(&self) {
+        let inboxes = Vec::from_iter(self.inboxes.lock().values().cloned());
+        for batch in inboxes.chunks(WAKE_BATCH) {
+            for inbox in batch {
+                inbox.wake.notify_one();
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
     /// Tells every stream that it may have missed events.
     pub fn publish_gap(&self) {
         for inbox in self.inboxes.lock().values() {

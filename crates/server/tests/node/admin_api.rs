@@ -106,6 +106,10 @@ async fn every_endpoint_is_documented_and_enforces_token_limits() {
     let admin = issue(&node, ROOT, json!({ "role": "admin" })).await;
     let document = haltgate_http_api::openapi_document();
     let denied = [
+        Rpc::AccountGet,
+        Rpc::AccountIssueKey,
+        Rpc::AccountRevokeKey,
+        Rpc::AccountSignOut,
         Rpc::ApprovalsDecide,
         Rpc::TokensIssue,
         Rpc::CredentialsIssue,

@@ -123,6 +123,14 @@ async fn hostile_stored_values_are_escaped() {
         ..Default::default()
     };
     assert_escaped::<admin::CredentialsListRequest>("/keys", keys).await;
+    let account = admin::AccountGetResponse {
+        keys: vec![hostile!(admin::Credential: key_id label)],
+        balances: vec![hostile!(admin::Balance: budget value)],
+        runs: vec![hostile!(admin::AccountRun: name agent_id status)],
+        denials: vec![hostile!(admin::AccountDenial: tool reason)],
+        ..hostile!(admin::AccountGetResponse: user team issuer)
+    };
+    assert_escaped::<admin::AccountGetRequest>("/account", account).await;
     let session = admin::SessionsGetResponse {
         session: Some(hostile!(SessionState: session_id agent_id last_tool_name)),
         ..Default::default()

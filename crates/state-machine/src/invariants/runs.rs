@@ -136,6 +136,7 @@ impl<'a> Check<'a> {
                     }
                     continue;
                 }
+                (Key::IssuerProposal(name), _) => (PendingAction::Issuer(name.clone()), true),
                 (Key::Answer(id), _) => (PendingAction::Answer(id.clone()), true),
                 (Key::Revoked(key), Row::Revoked(revoked)) => (
                     PendingAction::Reinstatement(key.clone()),
@@ -190,6 +191,7 @@ fn subject(action: &PendingAction) -> Key {
     match action.clone() {
         PendingAction::Approval(id) => Key::Approval(id),
         PendingAction::Answer(id) => Key::Answer(id),
+        PendingAction::Issuer(name) => Key::IssuerProposal(name),
         PendingAction::Release(scope, _) => Key::Halt(scope),
         PendingAction::Reinstatement(key) => Key::Revoked(key),
         PendingAction::ConsoleSession(id) | PendingAction::Token(id) => Key::Credential(id),

@@ -6,13 +6,11 @@ use haltgate_decision::{CredentialId, OrganizationId, SessionId};
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{IssueCredential, Principal, RevokeCredential};
 use crate::row::delegation::credential_id;
-use crate::row::refusal::{
-    AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal,
-};
+use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
     CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, CREDENTIALS_MAX, Credential, Fault, Key, Record, Requester,
-    RevokedCredential, Session, Timer,
+    Session, Timer,
 };
 use crate::session_tree;
 use crate::step::credential;
@@ -49,10 +47,7 @@ fn create(
     if ctx.scan(&first, &last, CREDENTIALS_MAX)?.len() >= CREDENTIALS_MAX {
         return Err(PreconditionError::TooManyApiKeys(organization, CREDENTIALS_MAX).into());
     }
-    if ctx.find::<Credential>(&command.id)?.is_some() || ctx.find::<RevokedCredential>(&command.id)?.is_some()
-    {
-        return Err(ConflictError::ApiKeyExists(command.id.clone()).into());
-    }
+    credential::check_unused(ctx, &command.id)?;
     let expires_at = ctx.now().plus(command.valid_for);
     let credential = Credential {
         holder: Principal {
@@ -67,6 +62,7 @@ fn create(
         token_access: None,
         label: command.label.clone(),
         last_used_at: None,
+        user: None,
         shared_sessions: command.shared_sessions,
     };
     ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
@@ -97,10 +93,11 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> 
     ctx.idempotent(Requester::identity(by), request, |ctx| {
         let not_found = || Refusal::from(NotFoundError::ApiKey(command.id.clone()));
         let key = ctx.find::<Credential>(&command.id)?;
-        // The table also contains console logins and service tokens, which are not API keys.
-        let key = key
-            .filter(|key| key.console.is_none() && key.token_access.is_none())
-            .ok_or_else(not_found)?;
+        // The table also contains logins, console sessions and service tokens.
+        let key = key.filter(|key| key.is_api_key()).ok_or_else(not_found)?;
+        if by.is_member() && key.user.as_ref().is_none_or(|origin| origin.member != by.name) {
+            return Err(not_found().into());
+        }
         let organization = key.holder.organization.clone().ok_or_else(not_found)?;
         if !by.may_access(&organization) {
             let error = AccessError::ApiKey(command.id.clone());
@@ -111,7 +108,11 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> 
             holder: key.holder.name.clone(),
         };
         let delegated_session = key.holder.delegated_session().cloned();
-        credential::revoke(ctx, key)?;
+        // The record of a revocation is outside the quota, so a member must not be able to add any.
+        match by.is_member() {
+            true => credential::remove(ctx, key)?,
+            false => credential::revoke(ctx, key)?,
+        }
         if let Some(id) = delegated_session {
             revoke_descendants(ctx, &id)?;
         }

@@ -9,30 +9,35 @@ use crate::row::refusal::{AccessError, ConflictError, InvalidError, Precondition
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
     CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CONSOLE_SESSIONS_MAX, ConsoleSession,
-    Credential, Key, PendingAction, Record, Timer,
+    Credential, Key, PendingAction, Read as _, Record, Timer, User,
 };
 use crate::step::credential::{console_sessions, end_console, organization_name, remove};
-use crate::step::pending_actions;
+use crate::step::{pending_actions, user};
 
 /// Logs a user in to the console in two steps, both of which use this command:
 ///
-/// 1. A user with a certificate gets a single-use link. `command.by.credential` is `None`.
+/// 1. A user with a certificate or a login gets a single-use link.
 /// 2. The browser that opens the link exchanges it for a console session. `command.by.credential`
 ///    is the link.
 ///
 /// Links and sessions are both stored as a `Credential`. Its `expires_at` moves forward as a
 /// session is used, but never past the absolute limit `console.until`.
 pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyResult {
+    let user = user::of_caller(ctx, &command.by)?;
+    let link = match &command.by.credential {
+        Some(id) if !ctx.require::<Credential>(id)?.is_login() => Some(id),
+        _ => None,
+    };
     if let Some(existing) = ctx.find::<Credential>(&command.id)? {
         // A request for a link is retried with the same ID if its reply was lost.
-        let is_same = existing.holder.name == command.by.name
+        let is_same = existing.holder.name == user.as_ref().map_or_else(|| command.by.name.clone(), User::id)
             && existing.console.as_ref().is_some_and(|console| console.is_link);
-        if !(is_same && command.by.credential.is_none()) {
+        if !(is_same && link.is_none()) {
             return Err(ConflictError::ConsoleTokenExists.into());
         }
         return Ok(reply(ctx, command, existing.expires_at, 0));
     }
-    let (console, ttl) = match &command.by.credential {
+    let (console, ttl) = match link {
         Some(link) => (redeem_link(ctx, link)?, CONSOLE_IDLE_TIMEOUT),
         None => (create_link(ctx, command)?, CONSOLE_LINK_TTL),
     };
@@ -50,6 +55,14 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyRe
             ..ctx.entry(Kind::ConsoleSignedIn)
         });
     }
+    if let Some(user) = user {
+        let credential = Credential {
+            console: Some(console),
+            ..user::new_credential(ctx, &user, false, command.secret, expires_at)
+        };
+        user::insert_evicting(ctx, &command.id, credential)?;
+        return Ok(reply(ctx, command, expires_at, sequence));
+    }
     let credential = Credential {
         holder: Principal {
             credential: None,
@@ -66,6 +79,7 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyRe
         shared_sessions: false,
         label: None,
         last_used_at: None,
+        user: None,
     };
     ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
     ctx.put_key(Key::ConsoleIndex(command.by.name.clone(), command.id.clone()));
@@ -88,7 +102,8 @@ fn reply(ctx: &ApplyContext<'_>, command: &OpenConsole, expires_at: Timestamp, s
 
 fn create_link(ctx: &ApplyContext<'_>, command: &OpenConsole) -> ApplyResult<ConsoleSession> {
     let name = &command.by.name;
-    if console_sessions(ctx, name)?.len() >= CONSOLE_SESSIONS_MAX {
+    // A link for a login replaces the oldest session instead.
+    if command.by.credential.is_none() && console_sessions(ctx, name)?.len() >= CONSOLE_SESSIONS_MAX {
         return Err(PreconditionError::TooManyConsoleSessions(name.clone(), CONSOLE_SESSIONS_MAX).into());
     }
     let latest_expiry = ctx.now().plus(CONSOLE_SESSION_TTL);
@@ -144,7 +159,22 @@ pub(crate) fn end(ctx: &mut ApplyContext<'_>, command: &EndConsole) -> ApplyResu
             AccessError::ConsoleSessions(user.name.clone())
         })?;
     }
-    let ended = end_console(ctx, &user.name, command.only.as_ref())?;
+    // The sessions from a sign-in are stored under the member identity.
+    let mut holders = vec![user.name.clone()];
+    for found in user::with_identity(ctx, &user.name)? {
+        let is_own = ctx
+            .rows
+            .sign_in_of(&command.by)?
+            .is_some_and(|own| own.member == found.id());
+        if !is_own && user.name != command.by.name {
+            ctx.check_owner(&command.by, found.owner(), found.id())?;
+        }
+        holders.push(found.id());
+    }
+    let mut ended = Vec::new();
+    for holder in &holders {
+        ended.extend(end_console(ctx, holder, command.only.as_ref())?);
+    }
     if ended.is_empty() {
         return Ok(Reply::Done(ctx.position(0)));
     }

@@ -112,6 +112,7 @@ fn create(ctx: &mut ApplyContext<'_>, command: &IssueToken, holder: Principal) -
         token_access: Some(command.access),
         label: None,
         last_used_at: None,
+        user: None,
     };
     ctx.save(Record::new(id.clone(), token));
     ctx.put_key(Key::TokenIndex(organization, id.clone()));

@@ -18,10 +18,10 @@ use crate::row::refusal::{AccessError, InvalidError, NotFoundError, Precondition
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
     Key, PendingAction, PendingRelease, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX,
-    Read as _, Record, Requester, Revoked,
+    Read as _, Record, Requester, Revoked, User,
 };
 use crate::step::credential::organization_name;
-use crate::step::{pending_actions, revocation};
+use crate::step::{pending_actions, revocation, user};
 
 /// A tenant may have at most the free capacity of the revocation list, divided by this number.
 const FREE_CAPACITY_DIVISOR: usize = 16;
@@ -56,6 +56,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> Appl
 }
 
 fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
+    let users = user::with_identity(ctx, &command.revocation_key)?;
+    check_users(ctx, command, &users)?;
     let existing = ctx.rows.get::<Revoked>(&command.revocation_key)?;
     let (owner, caller) = (existing.as_ref().map(Revoked::owner), Owner::of(&command.by));
     // INVARIANT: revoking again never removes the requirement that two users reinstate. Revoking
@@ -92,11 +94,32 @@ fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     ctx.save(Record::new(command.revocation_key.clone(), revoked));
     pending_actions::forget(ctx, &PendingAction::Reinstatement(command.revocation_key.clone()))?;
     revocation::cancel_pending_actions(ctx, &command.revocation_key)?;
+    for member in users.iter().map(User::id) {
+        user::end_credentials(ctx, &member, |_| true)?;
+        if member != command.revocation_key {
+            revocation::cancel_pending_actions(ctx, &member)?;
+        }
+    }
     ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);
     if command.quorum_checked_at.is_some() {
         ctx.cluster.node_revoked_at = Some(ctx.cluster.halt_epoch);
     }
     record(ctx, command, Kind::IdentityRevoked).map(Reply::Done)
+}
+
+/// Checks that the caller may revoke these users. Each loses all identities together.
+fn check_users(ctx: &mut ApplyContext<'_>, command: &SetRevocation, users: &[User]) -> ApplyResult<()> {
+    for user in users {
+        if ctx
+            .rows
+            .sign_in_of(&command.by)?
+            .is_some_and(|own| own.member == user.id())
+        {
+            return Err(PreconditionError::SelfRevocation.into());
+        }
+        ctx.check_owner(&command.by, user.owner(), user.id())?;
+    }
+    Ok(())
 }
 
 /// Removes a revocation. Under the two-person rule, the first user's command only records a

@@ -2,30 +2,56 @@
 
 use std::ops::ControlFlow;
 
-use haltgate_decision::{CredentialId, OrganizationId};
+use haltgate_decision::{CredentialId, OrganizationId, Timestamp};
 
 use super::{List, Listed, Page, scan};
+use crate::credential_check;
 use crate::principal::Principal;
-use crate::row::key::token_index_range;
+use crate::row::key::{token_index_range, user_credential_range};
 use crate::row::{Credential, Fault, Key, Read as _, Rows};
 
 /// A position in the list of API keys, which is ordered by organization.
 pub type CredentialCursor = (OrganizationId, CredentialId);
 
-/// Returns a credential unless it has expired.
+/// Returns a credential if it is valid.
 ///
 /// # Errors
 /// Fails if the rows cannot be read.
 pub fn credential<R: Rows>(rows: &R, id: &CredentialId) -> Result<Option<Credential>, Fault> {
-    let now = rows.cluster()?.map(|cluster| cluster.now);
-    let found = rows.get::<Credential>(id)?;
-    let is_current = |found: &Credential| now.is_some_and(|now| now < found.expires_at);
-    if let Some(key) = found.as_ref().and_then(Credential::issuing_key)
-        && !rows.get::<Credential>(key)?.as_ref().is_some_and(is_current)
-    {
+    credential_at(rows, id, Timestamp::ZERO)
+}
+
+/// Returns a credential if it is valid both at `now` and at the log time.
+///
+/// # Errors
+/// Fails if the rows cannot be read.
+pub fn credential_at<R: Rows>(
+    rows: &R,
+    id: &CredentialId,
+    now: Timestamp,
+) -> Result<Option<Credential>, Fault> {
+    let now = rows.cluster()?.map(|cluster| cluster.now.max(now));
+    let Some((now, found)) = now.zip(rows.get::<Credential>(id)?) else {
         return Ok(None);
+    };
+    Ok(credential_check::is_valid(rows, &found, now)?.then_some(found))
+}
+
+/// Returns the personal keys of the user with this member identity.
+///
+/// # Errors
+/// Fails if the rows cannot be read.
+pub fn personal_keys<R: Rows>(rows: &R, member: &str) -> Result<Vec<(CredentialId, Credential)>, Fault> {
+    let (first, last) = user_credential_range(member);
+    let mut keys = Vec::new();
+    for (key, _) in rows.scan(&first, &last, usize::MAX)? {
+        if let Key::UserCredentialIndex(_, id) = key
+            && let Some(found) = rows.get::<Credential>(&id)?.filter(Credential::is_personal_key)
+        {
+            keys.push((id, found));
+        }
     }
-    Ok(found.filter(is_current))
+    Ok(keys)
 }
 
 /// Lists the API keys that the caller may access.
@@ -48,24 +74,26 @@ pub fn credentials<R: Rows>(
         Some(after) => after.clone().clamp(first, last.clone()),
         None => first,
     };
+    // Merge both indexes. Besides a page, each scan can return the cursor and the next page's start.
+    let mut cursors = Vec::new();
+    for index in [Key::CredentialIndex, Key::PersonalKeyIndex] {
+        let [first, last] = [from.clone(), last.clone()].map(|(organization, id)| index(organization, id));
+        for (key, _) in rows.scan(&first, &last, page.limit.saturating_add(2))? {
+            if let Key::CredentialIndex(organization, id) | Key::PersonalKeyIndex(organization, id) = key {
+                cursors.push((organization, id));
+            }
+        }
+    }
+    cursors.retain(|cursor| page.after.as_ref() != Some(cursor));
+    cursors.sort();
     let mut list = List::new(page.limit);
-    scan(rows, index_key(from), &index_key(last), |key, _| {
-        let Key::CredentialIndex(organization, id) = key else {
-            return Ok(ControlFlow::Continue(()));
-        };
-        let cursor = (organization, id.clone());
-        // The scan starts at the cursor, whose key was already listed on the previous page.
-        let credential = match page.after.as_ref() == Some(&cursor) {
-            true => None,
-            false => rows.get::<Credential>(&id)?,
-        };
-        Ok(list.push(credential.map(|credential| (id, credential)), cursor))
-    })?;
+    for (organization, id) in cursors {
+        let item = rows.get::<Credential>(&id)?.map(|found| (id.clone(), found));
+        if list.push(item, (organization, id)).is_break() {
+            break;
+        }
+    }
     Ok(list.listed())
-}
-
-fn index_key((organization, id): CredentialCursor) -> Key {
-    Key::CredentialIndex(organization, id)
 }
 
 /// A position in the list of service tokens. The organization is empty for cluster-wide tokens.

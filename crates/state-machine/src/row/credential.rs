@@ -7,6 +7,7 @@
 use haltgate_decision::{CredentialId, Digest, DurationNs, Timestamp};
 
 use crate::principal::Principal;
+use crate::row::user::UserCredential;
 
 /// The maximum number of API keys per organization. Issuing a key scans the existing ones, so their
 /// number must be bounded.
@@ -34,8 +35,8 @@ pub const CONSOLE_SESSION_TTL: DurationNs = DurationNs::from_secs(8 * 3600);
 pub const CONSOLE_TOUCH_INTERVAL: DurationNs = DurationNs::from_secs(60);
 
 haltgate_decision::stored! {
-    /// An API key, service token, console link or console session. The row is deleted when it
-    /// expires or is revoked.
+    /// An API key, service token, login, console link or console session. The row is deleted when
+    /// it expires or is revoked.
     pub struct Credential {
         /// The identity that it authenticates: an agent or sidecar for an API key, and a user for
         /// the console.
@@ -59,6 +60,8 @@ haltgate_decision::stored! {
         /// The log time of an API key's last verdict or registration, to within
         /// [`LAST_USE_INTERVAL`].
         9 last_used_at: Option<Timestamp>,
+        /// The user, if the credential derives from a sign-in with an issuer.
+        10 user: Option<Box<UserCredential>>,
     }
 
     /// A user's console login. It starts as a link and becomes the session of the browser that
@@ -101,6 +104,21 @@ haltgate_decision::string_enum! {
 }
 
 impl Credential {
+    /// Returns whether this is an API key, which can be personal or belong to a delegated session.
+    pub fn is_api_key(&self) -> bool {
+        self.console.is_none() && self.token_access.is_none() && !self.is_login()
+    }
+
+    /// Returns whether this is an API key that a user has issued for their own calls.
+    pub fn is_personal_key(&self) -> bool {
+        self.user.as_ref().is_some_and(|user| user.is_personal_key)
+    }
+
+    /// Returns whether this is a login, with which a user calls the admin API.
+    pub fn is_login(&self) -> bool {
+        self.user.is_some() && self.console.is_none() && !self.is_personal_key()
+    }
+
     /// Returns the API key from which a delegated session's credential derives. The credential is
     /// valid only as long as that key is.
     pub(crate) fn issuing_key(&self) -> Option<&CredentialId> {

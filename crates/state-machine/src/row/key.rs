@@ -3,7 +3,7 @@
 //! A drain is a [halt](crate::row::Halt) that only refuses new sessions.
 
 use haltgate_decision::{
-    AgentId, ApprovalId, Attribution, CredentialId, OrganizationId, RequestId, SessionId, Timestamp,
+    AgentId, ApprovalId, Attribution, CredentialId, Keyword, OrganizationId, RequestId, SessionId, Timestamp,
 };
 
 use crate::principal::Principal;
@@ -137,6 +137,22 @@ haltgate_decision::stored! {
         211 StoppedRun(RunId),
         /// A remembered answer.
         220 Answer(AnswerId),
+        /// The settings of an issuer.
+        230 Issuer(Keyword),
+        /// The revision of an issuer.
+        231 IssuerState(Keyword),
+        /// A change to an issuer that waits for a second admin.
+        232 IssuerProposal(Keyword),
+        /// A user, by the member identity.
+        233 User(String),
+        /// The user that a subject is pinned to.
+        234 Subject(String),
+        /// An index of users by each of their identities.
+        235 UserIndex(String, String),
+        /// An index of logins and personal keys by the member identity.
+        236 UserCredentialIndex(String, CredentialId),
+        /// An index of personal keys by organization.
+        237 PersonalKeyIndex(OrganizationId, CredentialId),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
@@ -259,6 +275,17 @@ pub(crate) fn answer_range(organization: Option<&OrganizationId>, prefix: &str) 
 pub(crate) fn channel_range(prefix: &str) -> (Key, Key) {
     let until = format!("{prefix}{}", char::MAX);
     (Key::StoredChannel(prefix.to_owned()), Key::StoredChannel(until))
+}
+
+/// Returns the bounds for scanning a table whose keys are the names of issuers.
+pub(crate) fn issuer_range(table: fn(Keyword) -> Key) -> (Key, Key) {
+    (table(Keyword::below_all()), table(Keyword::above_all()))
+}
+
+/// Returns the bounds for scanning the logins and personal keys of a user.
+pub(crate) fn user_credential_range(member: &str) -> (Key, Key) {
+    let key = |id| Key::UserCredentialIndex(member.to_owned(), id);
+    (key(CredentialId::below_all()), key(CredentialId::above_all()))
 }
 
 /// Returns the bounds for scanning all pending actions.

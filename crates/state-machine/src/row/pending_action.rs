@@ -4,7 +4,7 @@
 //! actions, so that a revocation does not have to search every halt and approval. A row exists only
 //! while its action is pending. `Key::PendingActionIndex` finds the actions of one user.
 
-use haltgate_decision::{ApprovalId, CredentialId, OrganizationId};
+use haltgate_decision::{ApprovalId, CredentialId, Keyword};
 
 use crate::owner::Owner;
 use crate::row::answer::AnswerId;
@@ -26,6 +26,8 @@ haltgate_decision::stored! {
         4 Token(CredentialId),
         /// An answer that the user chose to remember.
         5 Answer(AnswerId),
+        /// The first of two requests to set an issuer.
+        6 Issuer(Keyword),
     }
 
     /// The user who is responsible for a [`PendingAction`].
@@ -40,7 +42,7 @@ impl PendingAction {
     pub(crate) fn bounds() -> (Self, Self) {
         (
             Self::Approval(ApprovalId::below_all()),
-            Self::Answer((OrganizationId::above_all(), String::new())),
+            Self::Issuer(Keyword::above_all()),
         )
     }
 }

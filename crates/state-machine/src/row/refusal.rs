@@ -144,6 +144,18 @@ haltgate_decision::stored! {
         133 NotCallOwner(SessionId, u64),
         #[error("this session: its agent is in shadow mode, which needs a credential for only that agent; open another session")]
         134 ShadowSession,
+        #[error("any command: the issuer {0} was deleted")]
+        230 IssuerDeleted(Keyword),
+        #[error("this request: the issuer {0} cannot grant this organization or role")]
+        231 ExceedsIssuer(Keyword),
+        #[error("signing in as {0}: the name belongs to another account; ask an admin to give you a name in the issuer's `names`")]
+        232 NameTaken(String),
+        #[error("signing in: {0} was revoked; ask an admin to reinstate it")]
+        233 UserRevoked(String),
+        #[error("personal keys: they require a sign-in; run `haltgate login URL`")]
+        234 NotSignedIn,
+        #[error("this command: it requires another role or another kind of credential")]
+        235 SignInLimits,
     }
 
     /// The reason why an admin command has no valid proof that its user signed it.
@@ -292,6 +304,8 @@ haltgate_decision::stored! {
         38 DeletionWithSettings,
         #[error("the limits of a run cannot have a setting that could loosen a guard or affect other runs")]
         60 ForbiddenLimit,
+        #[error("{0} {1}")]
+        230 Issuer(String, String),
         #[error("limits require a session key, because they belong to a run")]
         61 LimitsWithoutSessionKey,
         #[error("session_key: the prefix \"delegated:\" is reserved for the runs of workers; choose another key")]
@@ -381,6 +395,8 @@ haltgate_decision::stored! {
         80 Token(CredentialId),
         #[error("{0} not found; run `haltgate budget channel list`, or give a URL to create it")]
         193 Channel(String),
+        #[error("issuer {0} not found; run `haltgate access issuer list` to see the names")]
+        230 Issuer(Keyword),
     }
 
     /// The part of the current state that prevents a command.
@@ -515,6 +531,14 @@ haltgate_decision::stored! {
         220 NothingToRemember(ApprovalId),
         #[error("the limit of {0} remembered answers for this project has been reached; forget one first")]
         221 TooManyAnswers(usize),
+        #[error("the limit of {0} issuers has been reached; delete one first")]
+        230 TooManyIssuers(usize),
+        #[error("the issuer {0} already has this URL and this audience or client ID; change that issuer, or use another audience")]
+        231 DuplicateIssuer(Keyword),
+        #[error("the issuer {0} has reached the limit of {1} users; an admin must delete it and set it again")]
+        232 TooManyUsers(Keyword, u32),
+        #[error("you have reached the limit of {0} personal keys; revoke one with `haltgate access api-key revoke`")]
+        233 TooManyPersonalKeys(usize),
     }
 }
 
@@ -522,7 +546,7 @@ impl InvalidError {
     /// Returns the request field that the API reports with this error, if there is one.
     pub fn field(&self) -> Option<&str> {
         match self {
-            Self::TooExpensive(field, ..) => Some(field),
+            Self::TooExpensive(field, ..) | Self::Issuer(field, _) => Some(field),
             Self::CallNumberTooHigh { .. } | Self::CallNumberTooLow { .. } | Self::CallNumberPruned(_) => {
                 Some("call_number")
             }

@@ -14,6 +14,7 @@ use crate::row::halt::Halt;
 use crate::row::refusal::Refusal;
 use crate::row::session::SessionStatus;
 use crate::row::ticket::Authorization;
+use crate::row::user::User;
 
 /// The end of the text of [`ReportWarning::Uncharged`], by which a client recognizes that warning.
 pub const UNCHARGED_WARNING: &str =
@@ -59,6 +60,8 @@ haltgate_decision::stored! {
         16 Bundle(Vec<u64>, CommitPosition),
         /// The command ran out of steps. The heartbeats of these sessions must be proposed again.
         22 HeartbeatsLeft(Vec<SessionId>),
+        /// A user signed in, and received a login or a console link.
+        23 SignedIn(Box<User>, Issued),
     }
 }
 

@@ -112,6 +112,21 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
             .with("change", change),
         (Kind::CheckInChanged, change) => with_request(CommandKind::RequireCheckIn).with("change", change),
         (Kind::PriceTableSet, table) => with_request(CommandKind::SetPriceTable).with("table", table),
+        (
+            Kind::IssuerSet | Kind::IssuerProposed,
+            Detail::Issuer {
+                name,
+                digest,
+                settings,
+            },
+        ) => {
+            // An empty value would be left out, and would then match any signed text.
+            let or_unknown = |text: String| if text.is_empty() { "?".to_owned() } else { text };
+            with_request(CommandKind::SetIssuer)
+                .with("issuer", or_unknown(name.clone()))
+                .with("digest", digest)
+                .with("settings", or_unknown(settings.join(" ")))
+        }
         (Kind::ConsoleSignedIn, _) => AdminCommand::new(CommandKind::OpenConsole),
         _ => return None,
     })

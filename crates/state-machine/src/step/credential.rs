@@ -1,47 +1,70 @@
-//! Validation and removal of API keys, service tokens, console links and console sessions.
+//! Validation and removal of API keys, service tokens, logins, and console links and sessions.
 //!
-//! All four are stored as a `Credential`. A console link is a single-use token that a browser
+//! All are stored as a `Credential`. A console link is a single-use token that a browser
 //! exchanges for a session in the web console.
 
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{CredentialId, OrganizationId};
 
-use crate::apply_context::ApplyContext;
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::Command;
+use crate::credential_check;
 use crate::principal::Principal;
 use crate::row::credential::LAST_USE_INTERVAL;
+use crate::row::refusal::{AccessError, ConflictError, Refusal};
 use crate::row::{
     CONSOLE_SESSIONS_MAX, Credential, Fault, Key, PendingAction, Record, RevokedCredential, Timer,
-    TokenAccess,
+    TokenAccess, User,
 };
 use crate::step::pending_actions;
 
-/// Returns whether the credential that a caller presented is valid for a command. A console link is
+/// Checks that the credential that a caller presented is valid for a command. A console link is
 /// valid only for opening a console session.
 ///
 /// INVARIANT: no command runs with a credential that expired or was revoked earlier in the log,
 /// even if the node that received the command had not applied that change yet.
-pub(crate) fn is_valid(
+pub(crate) fn check(
     ctx: &mut ApplyContext<'_>,
     id: &CredentialId,
     by: &Principal,
     command: &Command,
-) -> Result<bool, Fault> {
-    let found = ctx.find::<Credential>(id)?;
-    if let Some(key) = found.as_ref().and_then(|found| found.issuing_key())
-        && ctx
-            .find::<Credential>(key)?
-            .is_none_or(|key| ctx.now() >= key.expires_at)
-    {
-        return Ok(false);
+) -> ApplyResult<()> {
+    let found = match ctx.find::<Credential>(id)? {
+        Some(found) if credential_check::is_valid(&*ctx.rows, &found, ctx.now())? => found,
+        _ => return Err(ctx.permission_denied(by, AccessError::CredentialInvalid)),
+    };
+    ctx.is_last_use_outdated = found
+        .last_used_at
+        .is_none_or(|at| at.plus(LAST_USE_INTERVAL) <= ctx.now());
+    let is_holder = match &found.user {
+        None => found.holder.name == by.name,
+        // A service token would outlive the user's account at the identity provider.
+        Some(origin)
+            if origin.is_personal_key != command.is_agent_request()
+                || matches!(command, Command::IssueToken(_)) =>
+        {
+            return Err(ctx.permission_denied(by, AccessError::SignInLimits));
+        }
+        Some(origin) if !origin.is_personal_key => {
+            ctx.require::<User>(&origin.member)?.identities.contains(&by.name)
+        }
+        Some(_) if (&found.holder.name, &found.holder.attribution) == (&by.name, &by.attribution) => true,
+        // The node has not applied the sign-in that changed the user's agent or team yet.
+        Some(_) => return Err(Refusal::Busy.into()),
+    };
+    let is_link = found.console.as_ref().is_some_and(|console| console.is_link);
+    if is_holder && (is_link == matches!(command, Command::OpenConsole(_)) || found.is_login()) {
+        return Ok(());
     }
-    let last_used_at = found.as_ref().and_then(|found| found.last_used_at);
-    ctx.is_last_use_outdated = last_used_at.is_none_or(|at| at.plus(LAST_USE_INTERVAL) <= ctx.now());
-    let opens_console = matches!(command, Command::OpenConsole(_));
-    Ok(found.is_some_and(|found| {
-        let is_link = found.console.as_ref().is_some_and(|console| console.is_link);
-        found.holder.name == by.name && ctx.now() < found.expires_at && is_link == opens_console
-    }))
+    Err(ctx.permission_denied(by, AccessError::CredentialInvalid))
+}
+
+/// Checks that no credential has or had this ID.
+pub(crate) fn check_unused(ctx: &ApplyContext<'_>, id: &CredentialId) -> ApplyResult<()> {
+    if ctx.find::<Credential>(id)?.is_some() || ctx.find::<RevokedCredential>(id)?.is_some() {
+        return Err(ConflictError::ApiKeyExists(id.clone()).into());
+    }
+    Ok(())
 }
 
 /// Updates the last use of the API key with which a command was sent.
@@ -75,6 +98,8 @@ pub(crate) fn token_permits(
         .is_some_and(|access| match command {
             Command::Engage(_) => true,
             Command::IssueToken(_) | Command::OpenConsole(_) => false,
+            // Like an API key, an issuer gives access that outlives the token.
+            Command::SetIssuer(set) if set.issuer.is_some() => access == TokenAccess::WithApiKeys,
             Command::IssueCredential(_) => access == TokenAccess::WithApiKeys,
             _ => access != TokenAccess::HaltsOnly,
         }))
@@ -114,10 +139,46 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<()
     remove(ctx, credential)
 }
 
+/// Stores a credential that derives from a sign-in, with its timer and index entries.
+pub(crate) fn insert_for_user(
+    ctx: &mut ApplyContext<'_>,
+    id: &CredentialId,
+    credential: Credential,
+) -> Result<(), Fault> {
+    ctx.schedule(credential.expires_at, Timer::CredentialExpiry(id.clone()));
+    if credential.console.is_some() {
+        ctx.put_key(Key::ConsoleIndex(credential.holder.name.clone(), id.clone()));
+        pending_actions::record(ctx, PendingAction::ConsoleSession(id.clone()), &credential.holder)?;
+    }
+    for key in user_index_keys(id, &credential) {
+        ctx.put_key(key);
+    }
+    ctx.save(Record::new(id.clone(), credential));
+    Ok(())
+}
+
+/// Returns the index entries of a login or a personal key, and nothing for other credentials.
+fn user_index_keys(id: &CredentialId, credential: &Credential) -> Vec<Key> {
+    let mut keys = Vec::new();
+    if let (Some(origin), None) = (&credential.user, &credential.console) {
+        keys.push(Key::UserCredentialIndex(origin.member.clone(), id.clone()));
+        let organization = credential
+            .holder
+            .organization
+            .clone()
+            .filter(|_| origin.is_personal_key);
+        keys.extend(organization.map(|organization| Key::PersonalKeyIndex(organization, id.clone())));
+    }
+    keys
+}
+
 /// Deletes a credential with its timer and index entry.
 pub(crate) fn remove(ctx: &mut ApplyContext<'_>, credential: Record<Credential>) -> Result<(), Fault> {
     let Record { id, row } = credential;
     ctx.cancel(row.expires_at, Timer::CredentialExpiry(id.clone()));
+    for key in user_index_keys(&id, &row) {
+        ctx.delete_key(key);
+    }
     match (row.console, row.holder.organization) {
         (Some(_), _) => {
             ctx.delete_key(Key::ConsoleIndex(row.holder.name, id.clone()));
@@ -130,8 +191,10 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, credential: Record<Credential>)
             ));
             pending_actions::forget(ctx, &PendingAction::Token(id.clone()))?;
         }
-        (None, Some(organization)) => ctx.delete_key(Key::CredentialIndex(organization, id.clone())),
-        (None, None) => {}
+        (None, Some(organization)) if row.user.is_none() => {
+            ctx.delete_key(Key::CredentialIndex(organization, id.clone()))
+        }
+        (None, _) => {}
     }
     ctx.remove::<Credential>(&id);
     Ok(())

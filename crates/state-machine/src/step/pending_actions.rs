@@ -4,15 +4,17 @@
 //! Checking the revocation list when an action is used would not be enough, because reinstating the
 //! user would revive the action.
 
+use haltgate_decision::Keyword;
+
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::principal::Principal;
 use crate::row::refusal::Refusal;
-use crate::row::{Actor, Fault, Key, PendingAction, Record};
+use crate::row::{Actor, Fault, Key, PendingAction, Read as _, Record};
 
 /// Records a pending action of the user `by`. This replaces the user of an earlier one.
 pub(crate) fn record(ctx: &mut ApplyContext<'_>, action: PendingAction, by: &Principal) -> Result<(), Fault> {
     forget(ctx, &action)?;
-    let revocation_keys: Vec<String> = by.revocation_keys().cloned().collect();
+    let revocation_keys = keys_of(ctx, by)?;
     for key in &revocation_keys {
         ctx.put_key(Key::PendingActionIndex(key.clone(), action.clone()));
     }
@@ -29,12 +31,26 @@ pub(crate) fn add_user(
     let Some(mut actor) = ctx.find::<Actor>(&action)? else {
         return record(ctx, action, by);
     };
-    for key in by.revocation_keys() {
+    for key in keys_of(ctx, by)? {
         ctx.put_key(Key::PendingActionIndex(key.clone(), action.clone()));
-        actor.revocation_keys.push(key.clone());
+        actor.revocation_keys.push(key);
     }
     ctx.save(actor);
     Ok(())
+}
+
+/// Returns the keys under which the actions of a caller are indexed.
+fn keys_of(ctx: &ApplyContext<'_>, by: &Principal) -> Result<Vec<String>, Fault> {
+    let mut keys = Vec::from_iter(by.revocation_keys().cloned());
+    if let Some(origin) = ctx.rows.sign_in_of(by)? {
+        keys.extend([issuer_key(&origin.issuer.name), origin.member]);
+    }
+    Ok(keys)
+}
+
+/// Returns the key under which the actions of all users of an issuer are indexed.
+pub(crate) fn issuer_key(name: &Keyword) -> String {
+    format!("issuer/{name}")
 }
 
 /// Removes an action that has taken effect or has been canceled.

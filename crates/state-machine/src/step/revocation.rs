@@ -4,7 +4,9 @@ use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::CredentialId;
 
 use crate::apply_context::ApplyContext;
-use crate::row::{Actor, Credential, Fault, Halts, Key, PendingAction, Record, Revoked, Timer};
+use crate::row::{
+    Actor, Credential, Fault, Halts, IssuerProposal, Key, PendingAction, Record, Revoked, Timer,
+};
 use crate::step::credential::{self, organization_name};
 use crate::step::{answers, approval, pending_actions};
 use crate::work_limit::PAGE_ROWS;
@@ -56,6 +58,7 @@ fn cancel(ctx: &mut ApplyContext<'_>, action: PendingAction) -> Result<(), Fault
     match action {
         PendingAction::Approval(id) => approval::cancel_after_revocation(ctx, &id)?,
         PendingAction::Answer(id) => answers::cancel(ctx, &id, "its approver was revoked")?,
+        PendingAction::Issuer(name) => ctx.remove::<IssuerProposal>(&name),
         PendingAction::Release(scope, owner) => {
             let mut halts = ctx.require::<Halts>(&scope)?;
             if let Some(halt) = halts.all.iter_mut().find(|halt| halt.owner == owner) {

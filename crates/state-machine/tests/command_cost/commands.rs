@@ -47,6 +47,9 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         | Command::CheckIn(_)
         | Command::ChangeChannel(_)
         | Command::ForgetAnswer(_)
+        | Command::SignIn(_)
+        | Command::SignOut(_)
+        | Command::IssuePersonalKey(_)
         | Command::RequireCheckIn(_)
         | Command::OpenConsole(_)
         | Command::TouchConsoleSession(_)
@@ -65,6 +68,7 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         | Command::AdvanceChannelCursor(_)
         | Command::SetAuthorities(_)
         | Command::SetPriceTable(_)
+        | Command::SetIssuer(_)
         | Command::RecordRetention(_) => return None,
     })
 }

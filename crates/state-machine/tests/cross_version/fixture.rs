@@ -87,6 +87,7 @@ pub(crate) fn root() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 

@@ -124,6 +124,7 @@ fn bot() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 
@@ -137,6 +138,7 @@ fn root() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 

@@ -7,7 +7,7 @@
 mod attribution;
 mod conversations;
 mod erasure_limits;
-mod fixture;
+pub mod fixture;
 mod model_calls;
 mod proxy_outage;
 mod revocation_limits;

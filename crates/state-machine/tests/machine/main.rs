@@ -27,6 +27,7 @@ mod sample_budgets;
 mod sample_values;
 mod scripts;
 mod seed;
+mod sign_in;
 mod signed_commands;
 mod state_lookup;
 mod step;

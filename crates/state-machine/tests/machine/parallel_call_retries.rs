@@ -81,6 +81,7 @@ fn principal(name: &str, agents: &[&str]) -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 

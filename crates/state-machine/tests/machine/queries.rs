@@ -48,6 +48,7 @@ pub fn principal(organization: Option<&str>) -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 

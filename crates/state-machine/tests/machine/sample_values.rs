@@ -59,6 +59,7 @@ fn principal(name: &str, organization: Option<&str>) -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 

@@ -566,6 +566,7 @@ impl Script {
             certificate_keys: None,
             proxy: None,
             attribution: None,
+            issuer: None,
         })
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! In these tests, the cluster ID is `chain`.
 
+mod issuers;
 mod service_tokens;
 mod test_ca;
 

@@ -1,8 +1,8 @@
 //! Tests that keys survive a round trip, keep their order and keep their encoding on disk.
 
 use haltgate_decision::{
-    AgentId, AttributeValue, BudgetName, CredentialId, OrganizationId, RequestId, SessionId, SessionKey,
-    Timestamp,
+    AgentId, AttributeValue, BudgetName, CredentialId, Keyword, OrganizationId, RequestId, SessionId,
+    SessionKey, Timestamp,
 };
 use haltgate_state_machine::row::usage::{Interval, Label, UsageName, UsageOwner};
 use haltgate_state_machine::row::{BalanceId, BalanceKey, BudgetId, Key, PendingAction, Requester, Timer};
@@ -18,6 +18,10 @@ fn session() -> impl Strategy<Value = SessionId> {
 
 fn organization() -> impl Strategy<Value = OrganizationId> {
     "[ab_-]{1,3}".prop_map(|text| OrganizationId::parse(&text).unwrap())
+}
+
+fn keyword() -> impl Strategy<Value = Keyword> {
+    "[ab_-]{1,3}".prop_map(|text| Keyword::parse(&text).unwrap())
 }
 
 fn agent() -> impl Strategy<Value = AgentId> {
@@ -62,6 +66,7 @@ fn pending_action() -> impl Strategy<Value = PendingAction> {
         credential().prop_map(PendingAction::ConsoleSession),
         credential().prop_map(PendingAction::Token),
         (organization(), "[a-c]{0,2}").prop_map(PendingAction::Answer),
+        keyword().prop_map(PendingAction::Issuer),
     ]
 }
 
@@ -221,6 +226,14 @@ fn key() -> impl Strategy<Value = Key> {
         pending_action().prop_map(Key::PendingAction),
         ("[\u{0}a/]{0,3}", pending_action()).prop_map(|(user, action)| Key::PendingActionIndex(user, action)),
         credential().prop_map(Key::Credential),
+        keyword().prop_map(Key::Issuer),
+        keyword().prop_map(Key::IssuerState),
+        keyword().prop_map(Key::IssuerProposal),
+        "[a/]{0,3}".prop_map(Key::User),
+        "[a/]{0,3}".prop_map(Key::Subject),
+        ("[a/]{0,3}", "[a/]{0,3}").prop_map(|(identity, member)| Key::UserIndex(identity, member)),
+        ("[a/]{0,3}", credential()).prop_map(|(member, id)| Key::UserCredentialIndex(member, id)),
+        (organization(), credential()).prop_map(|(organization, id)| Key::PersonalKeyIndex(organization, id)),
         credential().prop_map(Key::RevokedCredential),
         organization().prop_map(Key::AuditUsage),
         (organization(), credential()).prop_map(|(org, id)| Key::CredentialIndex(org, id)),

@@ -171,6 +171,7 @@ fn sidecar_identity() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 
@@ -345,6 +346,7 @@ fn operator_identity() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 
@@ -358,6 +360,7 @@ fn agent_identity() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 

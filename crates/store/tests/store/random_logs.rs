@@ -296,5 +296,9 @@ fn kind(command: &Command) -> &'static str {
         Command::AdvanceChannelCursor(_) => "AdvanceChannelCursor",
         Command::SetAuthorities(_) => "SetAuthorities",
         Command::SetPriceTable(_) => "SetPriceTable",
+        Command::SetIssuer(_) => "SetIssuer",
+        Command::SignIn(_) => "SignIn",
+        Command::SignOut(_) => "SignOut",
+        Command::IssuePersonalKey(_) => "IssuePersonalKey",
     }
 }

@@ -79,6 +79,7 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         ArgumentsEraseRequest: |request| to_signable(recorded_arguments::erase(request, caller()).map(Command::EraseArguments));
         IdentitiesReinstateRequest: |request| to_signable(admin::reinstate(request, caller()).map(Command::SetRevocation));
         IdentitiesSetAuthoritiesRequest: |request| to_signable(set_authorities(request, caller()).map(Command::SetAuthorities));
+        IssuersSetRequest: |request| to_signable(admin::issuer::set(request, caller()).map(Command::SetIssuer));
         CredentialsIssueRequest: |request| {
             let valid_for = DurationNs::from_secs(request.ttl_seconds.into());
             let attribution = crate::attribution::parse(&request.team, &request.user, &request.tags).ok()?;

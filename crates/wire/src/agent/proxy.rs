@@ -1,4 +1,4 @@
-//! Conversion of the messages of an LLM proxy that forwards requests during an outage.
+//! The session keys of an LLM proxy, and its messages for forwarding requests during an outage.
 
 use std::time::Duration;
 
@@ -16,6 +16,19 @@ pub const CALLERS_MAX: usize = 1_024;
 /// The longest time for which a proxy may work without contact to its cluster.
 pub const OUTAGE_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 const INSTANCE_BYTES_MAX: usize = 128;
+/// The start of the session key for the requests that name no run. The ID of the API key follows.
+pub const SESSION_KEY_PREFIX: &str = "proxy:";
+/// The session key for those requests if they have a JWT or a personal key.
+pub const IDENTITY_SESSION_KEY: &str = "proxy:default";
+
+/// Returns the session key to use with a credential that its holder can replace. It does not
+/// depend on the credential, so a new one resets no limit or stop.
+pub fn identity_session_key(requested: &str) -> &str {
+    match requested.starts_with(SESSION_KEY_PREFIX) {
+        true => IDENTITY_SESSION_KEY,
+        false => requested,
+    }
+}
 
 /// Parses the renewal of a lease.
 pub fn renewal(

@@ -80,6 +80,7 @@ fn agent() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 

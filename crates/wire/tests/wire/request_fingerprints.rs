@@ -55,6 +55,7 @@ fn caller() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 
@@ -127,6 +128,7 @@ fn fingerprint_covers_every_relevant_field() {
     check_open_call_commands(&mut unchecked);
     check_budget_commands(&mut unchecked);
     check_deletions(&mut unchecked);
+    check_issuer_commands(&mut unchecked);
     check_other_admin_commands(&mut unchecked);
     check_api_key_commands(&mut unchecked);
     let unchecked: Vec<_> = unchecked.into_keys().collect();
@@ -1250,6 +1252,53 @@ fn check_detector_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("remove", Changed, |message| {
                 (message.remove, message.period_seconds) = (true, 0)
             }),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
+        ],
+    );
+}
+
+fn check_issuer_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
+    use haltgate_wire::admin::issuer;
+
+    let file = "url = 'https://a.example'\nclient_id = 'a'\norganization = 'a'\nallow_everyone = true";
+    let base = admin::IssuersSetRequest {
+        request_id: text("r"),
+        name: text("a"),
+        issuer: Some(issuer::from_toml(file).unwrap()),
+        ..Default::default()
+    };
+    let request = |message: &_| issuer::set(message, caller()).unwrap().request;
+    check_fields(
+        unchecked,
+        "IssuersSetRequest",
+        &base,
+        request,
+        &[
+            ("name", Changed, |message| message.name = text("b")),
+            ("issuer", Changed, |message| {
+                message.issuer.as_mut().unwrap().team = text("b")
+            }),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
+        ],
+    );
+
+    let base = admin::IssuersDeleteRequest {
+        request_id: text("r"),
+        name: text("a"),
+        ..Default::default()
+    };
+    let request = |message: &_| issuer::delete(message, caller()).unwrap().request;
+    check_fields(
+        unchecked,
+        "IssuersDeleteRequest",
+        &base,
+        request,
+        &[
+            ("name", Changed, |message| message.name = text("b")),
             ("justification", Changed, |message| {
                 message.justification = text("other")
             }),

@@ -559,6 +559,7 @@ fn bot() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 

@@ -119,7 +119,7 @@ class LocalClient(Haltgate):
 
     def _new_connection(self, attempt: Attempt) -> Connection:
         connection = super()._new_connection(attempt)
-        connection.http = PrivateNodeProtocol(attempt.endpoint, self._credentials.headers)
+        connection.http = PrivateNodeProtocol(attempt.endpoint, self._credentials.api_key)
         return connection
 
     def _exchange(self, attempt: Attempt) -> Response:

@@ -127,7 +127,8 @@ def init(
     Raises:
         TypeError: An option is unknown or has the wrong type.
         ValueError: An option or the guard file is invalid, `HALTGATE_URL` is empty, or
-            `HALTGATE_API_KEY` or `HALTGATE_REQUIRE_CLUSTER=1` is set without `HALTGATE_URL`.
+            `HALTGATE_API_KEY`, `HALTGATE_API_KEY_FILE` or `HALTGATE_REQUIRE_CLUSTER=1` is set
+            without `HALTGATE_URL`.
         FileNotFoundError: The `haltgate` executable is needed and is not installed.
         RuntimeError: The private node cannot start.
     """
@@ -363,11 +364,12 @@ def _cluster_client() -> Haltgate | None:
         raise ValueError(f"HALTGATE_REQUIRE_CLUSTER is set, but HALTGATE_URL is not; {advice}")
     if "HALTGATE_URL" in os.environ:
         raise ValueError(f"HALTGATE_URL is empty; {advice}, or unset it to use local mode")
-    if os.environ.get("HALTGATE_API_KEY"):
-        raise ValueError(
-            f"HALTGATE_API_KEY is set, but HALTGATE_URL is not; {advice}, "
-            "or unset the key to use local mode"
-        )
+    for variable in "HALTGATE_API_KEY", "HALTGATE_API_KEY_FILE":
+        if os.environ.get(variable):
+            raise ValueError(
+                f"{variable} is set, but HALTGATE_URL is not; {advice}, "
+                "or unset the key to use local mode"
+            )
     # An operator's shell has this variable for the CLI, so it is not an error.
     if os.environ.get("HALTGATE_ENDPOINTS"):
         log.warning("Haltgate uses local mode and not your cluster, because HALTGATE_URL is unset")

@@ -326,7 +326,9 @@ def parse_response(response: Response) -> Any:
         retry_after_ms = int(problem.get("retry_after_ms", 0))
     except Exception:  # noqa: BLE001 (a proxy's error page can contain anything)
         code, detail, retry_after_ms = "daemon_unavailable", f"HTTP status {response.status}", 0
-    # Request Timeout (408) and Too Many Requests (429) are the only retryable client errors.
+    if response.has_outdated_key:
+        raise RetryableError(f"{detail}; check that the API key file is being renewed")
+    # Request Timeout (408) and Too Many Requests (429) are the only other retryable client errors.
     # BUDGET_HELD also has status 429, but a model call waits for it with its own schedule.
     if code == "BUDGET_HELD" or 400 <= response.status < 500 and response.status not in (408, 429):
         raise unavailable(code, detail)

@@ -8,7 +8,6 @@ asyncio clients can share it. `Connection` is the synchronous socket implementat
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import os
 import socket
@@ -22,6 +21,7 @@ import h11
 
 from haltgate._trace import traceparent
 from haltgate._transport import fork_gate
+from haltgate._transport.api_key import ApiKey
 from haltgate._transport.network import Address, Route, authority, time_until
 
 log = logging.getLogger("haltgate")
@@ -84,6 +84,8 @@ class Response(NamedTuple):
     """The `Retry-After` header, in seconds."""
     has_counted: bool = False
     """Whether the node has recorded `Request.unanswered_calls`."""
+    has_outdated_key: bool = False
+    """Whether the node rejected a key for which `ApiKey.is_outdated` is true."""
 
 
 class Endpoint(NamedTuple):
@@ -126,19 +128,17 @@ class Credentials:
     """The client's API key or certificate, and the CAs that it trusts."""
 
     def __init__(
-        self, api_key: str | None, cert: StrPath | None, key: StrPath | None, ca: StrPath | None
+        self, api_key: ApiKey | None, cert: StrPath | None, key: StrPath | None, ca: StrPath | None
     ) -> None:
         if not api_key and not cert:
             raise ValueError(
-                "no credentials: pass api_key, or cert and key; "
+                "no credentials: pass api_key, api_key_file, or cert and key; "
                 "create an API key with `haltgate access api-key issue`"
             )
-        if api_key and not (api_key.isascii() and api_key.isprintable() and " " not in api_key):
-            raise ValueError("invalid api_key: expected printable ASCII characters without spaces")
-        self.headers = [("authorization", f"Bearer {api_key}")] if api_key else []
+        self.api_key = api_key
         # docs/reference/http.md defines this label.
-        digest = hashlib.sha256(api_key.encode() if api_key else os.urandom(16))
-        self._fleet_label = f"haltgate-{digest.hexdigest()[:8]}"
+        digest = api_key.fleet_digest() if api_key else os.urandom(4).hex()
+        self._fleet_label = f"haltgate-{digest[:8]}"
         # The paths are absolute, because the process may change its directory before a reload.
         self._paths = [os.path.abspath(path) if path else None for path in (ca, cert, key)]
         # Unlike the ssl module's error, the error from this call names a missing file.
@@ -195,8 +195,9 @@ def verify_node_certificate(certificate: Any) -> None:
 class HttpProtocol:
     """The HTTP/1.1 state of one connection. It performs no I/O."""
 
-    def __init__(self, endpoint: Endpoint, headers: list[tuple[str, str]]) -> None:
-        self._headers = [("host", endpoint.address), ("content-type", "application/json"), *headers]
+    def __init__(self, endpoint: Endpoint, api_key: ApiKey | None) -> None:
+        self._headers = [("host", endpoint.address), ("content-type", "application/json")]
+        self._api_key, self._sent_key = api_key, ""
         self._h11 = h11.Connection(h11.CLIENT)
         self.status = 0
         self.content_type = ""
@@ -215,6 +216,9 @@ class HttpProtocol:
             raise RetryableError("the request was canceled")
         headers = [("content-length", str(len(request.body)))]
         headers.append((_UNANSWERED_HEADER, str(request.unanswered_calls)))
+        if self._api_key:
+            self._sent_key = self._api_key.current()
+            headers.append(("authorization", f"Bearer {self._sent_key}"))
         if request.id:
             headers.append(("idempotency-key", request.id))
         if parent := traceparent():
@@ -277,6 +281,9 @@ class HttpProtocol:
             not_leader=self.not_leader,
             retry_after=self.retry_after,
             has_counted=self.has_counted,
+            has_outdated_key=bool(
+                self.status == 401 and self._api_key and self._api_key.is_outdated(self._sent_key)
+            ),
         )
         self.body.clear()
         return response
@@ -304,8 +311,8 @@ class PrivateNodeProtocol(HttpProtocol):
     responses has a `content-length`. Any other response is an error.
     """
 
-    def __init__(self, endpoint: Endpoint, headers: list[tuple[str, str]]) -> None:
-        super().__init__(endpoint, headers)
+    def __init__(self, endpoint: Endpoint, api_key: ApiKey | None) -> None:
+        super().__init__(endpoint, api_key)
         self._fixed_headers = "".join(f"{name}: {value}\r\n" for name, value in self._headers)
         self._length: int | None = None
 
@@ -354,7 +361,7 @@ class Connection:
                 raise
         else:
             self._socket = _connect_unix(endpoint.socket, timeout)
-        self.http = HttpProtocol(endpoint, credentials.headers)
+        self.http = HttpProtocol(endpoint, credentials.api_key)
 
     def exchange(self, request: Request, timeout: float) -> Response:
         """Sends a request and waits for the complete response."""

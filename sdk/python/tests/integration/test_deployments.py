@@ -7,6 +7,7 @@ Python packages gunicorn and gevent.
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import shutil
 import socket
@@ -16,7 +17,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from decimal import Decimal
 from http.client import HTTPConnection
 from pathlib import Path
@@ -24,7 +25,10 @@ from pathlib import Path
 import pytest
 from fake_node import write_certificates
 from support.cluster import ZERO, DevNode
+from support.model_server import ModelServer, Reply
+from support.paths import ROOT
 from support.polling import until
+from support.proxy_process import ProxyProcess, issue_key, model_request
 
 from haltgate import AsyncHaltgate, Haltgate, Unavailable
 
@@ -55,12 +59,14 @@ def serving(port: int, *command: str | Path, env: dict[str, str] | None = None) 
             process.terminate()
 
 
-NGINX = """
+NGINX_PREAMBLE = """
 daemon off; master_process off; pid {directory}/pid; events {{}}
 http {{
     access_log off;
     client_body_temp_path {directory}; proxy_temp_path {directory}; fastcgi_temp_path {directory};
     uwsgi_temp_path {directory}; scgi_temp_path {directory};
+"""
+NGINX = """
     server {{
         listen 127.0.0.1:{port} ssl;
         ssl_protocols TLSv1.3;
@@ -79,7 +85,9 @@ def test_halt_reaches_a_session_behind_nginx(dev_node: DevNode, tmp_path: Path, 
     write_certificates(tmp_path, "https://proxy.test")
     config = tmp_path / "nginx.conf"
     config.write_text(
-        NGINX.format(directory=tmp_path, port=port, upstream=dev_node.url, extra=extra)
+        (NGINX_PREAMBLE + NGINX).format(
+            directory=tmp_path, port=port, upstream=dev_node.url, extra=extra
+        )
     )
     url, ca = f"https://127.0.0.1:{port}", tmp_path / "ca.pem"
     with (
@@ -102,6 +110,77 @@ def test_halt_reaches_a_session_behind_nginx(dev_node: DevNode, tmp_path: Path, 
                 dev_node.cli("kill", "release", "org/acme", "--reason", "drill")
             until(lambda: not session.halted)
         assert reasons == ["run_halted:organization"] * 3
+
+
+# The token `anonymous` is accepted, but has no user.
+VERIFIER = """
+server {
+    listen 127.0.0.1:4180;
+    location / {
+        if ($http_authorization ~ "^Bearer token-of-(.+)") {
+            add_header X-Auth-Request-User $1 always;
+            return 202;
+        }
+        if ($http_authorization = "Bearer anonymous") { return 202; }
+        return 401;
+    }
+}
+"""
+
+
+def test_client_of_the_documented_gateway_cannot_forge_its_user(tmp_path: Path) -> None:
+    port, config = free_port(), tmp_path / "nginx.conf"
+    guide = (ROOT / "docs/how-to/use-your-gateway.md").read_text()
+
+    def send(token: str, *headers: tuple[str, str]) -> int:
+        path, fields = model_request("chat", prompt=os.urandom(8).hex())
+        body = json.dumps(fields).encode()
+        with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+            connection.putrequest("POST", path)
+            for header in ("authorization", f"Bearer {token}"), *headers:
+                connection.putheader(*header)
+            connection.putheader("content-length", str(len(body)))
+            connection.endheaders(body)
+            response = connection.getresponse()
+            response.read()
+            return response.status
+
+    with (
+        DevNode() as node,
+        ModelServer() as model,
+        ProxyProcess(node.url, node.ca, model.url) as proxy,
+    ):
+        model.script = Reply("Hello.")
+        issue, budget = (
+            line.split()[1:] for line in guide.splitlines() if line.startswith("haltgate ")
+        )
+        node.cli(*budget)
+        text = guide.split("```nginx")[1].split("```")[0] + VERIFIER
+        for old, new in {
+            "127.0.0.1:4180": f"127.0.0.1:{free_port()}",
+            "http://127.0.0.1:4000": proxy.url,
+            "443 ssl": f"127.0.0.1:{port}",
+            "ssl_certificate": "# ssl_certificate",
+            "hg_...": node.cli(*issue)["key"],
+        }.items():
+            text = text.replace(old, new)
+        config.write_text(NGINX_PREAMBLE.format(directory=tmp_path) + text + "}")
+        forged = [
+            *((f"x-haltgate-{name}", "bob") for name in ["user", "USER", "team", "agent", "guard"]),
+            ("x_haltgate_user", "bob"),
+            ("x-auth-request-user", "bob"),
+            ("x-haltgate-tags", "customer=bob"),
+            ("x-haltgate-key", issue_key(node, "bob")),
+            ("connection", "x-haltgate-user"),
+        ]
+        with serving(port, "nginx", "-c", config, "-e", "stderr"):
+            assert [send("wrong", *forged), send("anonymous", *forged)] == [401, 401]
+            assert send("token-of-ada", *forged) == 200
+            (row,) = until(lambda: node.cli("usage", "org/acme", "--by=user,team,tag:customer"))
+            assert row["user"] == "ada" and "bob" not in json.dumps(row)
+            node.cli("kill", "engage", "org/acme/user/ada", "--reason=test")
+            assert send("token-of-ada", *forged) != 200
+            assert send("token-of-bob") == 200
 
 
 @pytest.mark.parametrize("is_async", [False, True])

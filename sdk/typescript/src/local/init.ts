@@ -126,7 +126,7 @@ if (inherited && !current.root) activate(joinParent(inherited, Promise.resolve([
  *
  * The promise rejects if an option or the guard file is invalid, or if the private node cannot be
  * found or started. It also rejects if `HALTGATE_URL` is empty, or if it is missing although
- * `HALTGATE_API_KEY` or `HALTGATE_REQUIRE_CLUSTER=1` is set.
+ * `HALTGATE_API_KEY`, `HALTGATE_API_KEY_FILE` or `HALTGATE_REQUIRE_CLUSTER=1` is set.
  */
 export async function init(options: InitOptions = {}): Promise<void> {
   checkOptions("init", options, INIT_OPTIONS);
@@ -365,9 +365,10 @@ function usesLocalMode(): boolean {
   if (env.HALTGATE_URL === "") {
     throw new Error(`HALTGATE_URL is empty; ${advice}, or unset it to use local mode`);
   }
-  if (env.HALTGATE_API_KEY) {
+  const keyVariable = ["HALTGATE_API_KEY", "HALTGATE_API_KEY_FILE"].find((name) => env[name]);
+  if (keyVariable) {
     throw new Error(
-      `HALTGATE_API_KEY is set, but HALTGATE_URL is not set; ${advice}, or unset the key to use ` +
+      `${keyVariable} is set, but HALTGATE_URL is not set; ${advice}, or unset the key to use ` +
         "local mode",
     );
   }

@@ -1,5 +1,6 @@
 /** What one call of `init` connects to: a cluster, its own private node, or its parent's node. */
 
+import { ApiKey } from "../api-key.js";
 import { Haltgate } from "../client.js";
 import { warn } from "../errors.js";
 import type { NamedProviders } from "../models/routes.js";
@@ -63,7 +64,7 @@ export class Runtime {
     const socketPath = url.slice("unix://".length);
     const { connections } = this.transport;
     connections.endpoints[0] = { ...connections.endpoints[0]!, url, socketPath };
-    connections.headers.authorization = `Bearer ${apiKey}`;
+    connections.apiKey = new ApiKey(apiKey);
     this.node = node;
   }
 

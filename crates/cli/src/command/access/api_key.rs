@@ -4,8 +4,9 @@ use haltgate_client::request_id;
 use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
+use tonic::Code;
 
-use crate::args::{ApiKey, IssueApiKey, Output};
+use crate::args::{ApiKey, IssueApiKey, Output, RemoteArgs};
 use crate::error::CliError;
 
 const COLUMNS: &str =
@@ -25,21 +26,32 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
                 ttl,
                 shared_sessions,
             } = args;
-            let request = admin::CredentialsIssueRequest {
-                request_id: request_id(),
-                identity,
-                agents,
-                team: team.unwrap_or_default(),
-                user: user.unwrap_or_default(),
-                tags: tag.into_iter().collect(),
-                label: label.unwrap_or_default(),
-                ttl_seconds: u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX),
-                shared_sessions,
+            let (remote, label) = (remote.connect()?, label.unwrap_or_default());
+            let ttl_seconds = u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX);
+            let (id, key, expires_at) = if let Some(identity) = identity {
+                let request = admin::CredentialsIssueRequest {
+                    request_id: request_id(),
+                    identity,
+                    agents,
+                    team: team.unwrap_or_default(),
+                    user: user.unwrap_or_default(),
+                    tags: tag.into_iter().collect(),
+                    label,
+                    ttl_seconds,
+                    shared_sessions,
+                };
+                let issued = remote.call(request).await?;
+                (issued.key_id, issued.key, output::utc(issued.expires_at_ns))
+            } else {
+                let request = admin::AccountIssueKeyRequest {
+                    request_id: request_id(),
+                    label,
+                    ttl_seconds,
+                };
+                let issued = remote.call(request).await?;
+                (issued.key_id, issued.key, output::utc(issued.expires_at_ns))
             };
-            let issued = remote.connect()?.call(request).await?;
-            let (id, expires_at) = (issued.key_id, output::utc(issued.expires_at_ns));
-            let value = json!({ "id": id, "key": issued.key, "expires_at": expires_at });
-            output.summary(value, &issued.key);
+            output.summary(json!({ "id": id, "key": key, "expires_at": expires_at }), &key);
             if output == Output::Table {
                 output::note(&format!(
                     "API key {id} expires at {expires_at}; store it now, because it cannot be shown again"
@@ -47,14 +59,19 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
             }
         }
         ApiKey::Revoke { remote, id, reason } => {
-            let request = admin::CredentialsRevokeRequest {
-                request_id: request_id(),
-                key_id: id.clone(),
-                reason,
-            };
-            let revoked = remote.connect()?.call(request).await?;
-            let value = json!({ "id": id, "revoked": true, "log_index": revoked.log_index });
+            let log_index = revoke(&remote, id.clone(), reason).await?;
+            let value = json!({ "id": id, "revoked": true, "log_index": log_index });
             output.summary(value, format!("API key {id} revoked"));
+        }
+        ApiKey::List(remote) if remote.is_only_member() => {
+            let account = remote
+                .connect()?
+                .call(admin::AccountGetRequest { omit_activity: true })
+                .await?;
+            output.list(
+                &Vec::from_iter(account.keys.iter().map(row)),
+                "id label issued_at last_used_at expires_at",
+            );
         }
         ApiKey::List(remote) => {
             let request = admin::CredentialsListRequest::default();
@@ -64,6 +81,32 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
         }
     }
     Ok(())
+}
+
+/// Revokes a key, and returns the log index. An operator's request comes first, because only that
+/// request records the reason.
+async fn revoke(args: &RemoteArgs, key_id: String, reason: Option<String>) -> Result<u64, CliError> {
+    let remote = args.connect()?;
+    if let Some(reason) = reason {
+        let request = admin::CredentialsRevokeRequest {
+            request_id: request_id(),
+            key_id: key_id.clone(),
+            reason,
+        };
+        match remote.pool.call(&request, remote.timeout).await {
+            Err(status) if status.code() == Code::PermissionDenied && args.login.is_some() => {}
+            result => return Ok(result?.log_index),
+        }
+    }
+    let request = admin::AccountRevokeKeyRequest {
+        request_id: request_id(),
+        key_id,
+    };
+    match remote.pool.call(&request, remote.timeout).await {
+        Err(status) if status.code() == Code::NotFound => Err(CliError::from(status)
+            .with_hint("to revoke a key that is not your own, you need the operator role and --reason")),
+        result => Ok(result?.log_index),
+    }
 }
 
 fn row(key: &admin::Credential) -> Value {

@@ -32,10 +32,10 @@ async fn get(remote: &Remote) -> Result<Option<admin::Authorities>, CliError> {
 
 /// Applies the given options on top of the current settings, and returns the new settings.
 async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliError> {
-    let remote = args.remote.connect()?;
+    let (credentials, remote) = (args.remote.credentials()?, args.remote.connect()?);
     let current = get(&remote).await?;
     // On first use, the CAs default to those that this client uses to verify the nodes.
-    let default_ca_file = current.is_none().then_some(&args.remote.ca);
+    let default_ca_file = current.is_none().then_some(&credentials.ca);
     let mut settings = current.unwrap_or_default();
     if let Some(path) = args.from.as_ref().or(default_ca_file) {
         let text = std::fs::read(path).map_err(file_error(path))?;
@@ -46,7 +46,7 @@ async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliE
         settings.certificates = certificates.map(|block| block.contents).collect();
     }
     // `name` returns the SPIFFE trust domain and the identity in the user's certificate.
-    settings.trust_domain = args.remote.credentials().name()?.0;
+    settings.trust_domain = credentials.name()?.0;
     if let Some(required) = args.require_signed_commands {
         settings.require_signed_commands = required;
     }

@@ -1,7 +1,7 @@
 //! `haltgate console`: opens the web console, creates sign-in links, and signs users out.
 
 use haltgate_client::remote::Remote;
-use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole};
+use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole, launch_browser};
 use haltgate_local_node::requests::open_console;
 use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
@@ -17,7 +17,10 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
             sign_out(&remote.connect()?, name, reason, output).await
         }
         (None, Some(remote)) if console.link || output == Output::Json => {
-            create_link(&remote.connect_as_approver()?, output).await
+            create_link(&remote, false, output).await
+        }
+        (None, Some(remote)) if remote.login.is_some() => {
+            create_link(&remote, !console.no_browser, output).await
         }
         (None, Some(remote)) => serve(&remote, console.port, !console.no_browser).await,
         (None, None) => Err(no_certificate()),
@@ -28,8 +31,8 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
 async fn serve(args: &RemoteArgs, port: u16, open_browser: bool) -> Result<(), CliError> {
     let connect = |credentials| ConsoleUser::new(&args.endpoints, &credentials, args.timeout);
     let (user, approver) = (
-        connect(args.credentials())?,
-        connect(args.approver_credentials())?,
+        connect(args.credentials()?)?,
+        connect(args.approver_credentials()?)?,
     );
     let console = LoopbackConsole::start(user, Some(approver), port).await?;
     console.announce(open_browser);
@@ -38,10 +41,13 @@ async fn serve(args: &RemoteArgs, port: u16, open_browser: bool) -> Result<(), C
 }
 
 /// Creates a sign-in link and prints it.
-async fn create_link(remote: &Remote, output: Output) -> Result<(), CliError> {
-    let link = open_console(remote).await?;
+async fn create_link(args: &RemoteArgs, open_browser: bool, output: Output) -> Result<(), CliError> {
+    let link = open_console(&args.connect_as_approver()?).await?;
+    if open_browser && output::is_interactive() && link.url.starts_with("https://") {
+        launch_browser(&link.url);
+    }
     // The request is a signed command that lets the console session act for the user.
-    if link.signing_unavailable {
+    if link.signing_unavailable && args.login.is_none() {
         output::warning(
             "the cluster did not accept your signature, so this console session can only view data and stop agents",
         );

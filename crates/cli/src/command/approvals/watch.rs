@@ -5,18 +5,18 @@
 
 use std::time::Duration;
 
+use futures::TryStreamExt as _;
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_coding_agents::hook::{OpenPrompt, register_watcher};
-use haltgate_local_node::local_node;
 use haltgate_terminal::keys::Keys;
 use haltgate_terminal::output;
 use haltgate_wire::admin::approval::secret_pointers;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::ApprovalDecision;
 use serde_json::{Value, json};
-use tonic::Streaming;
 
+use super::events::{Events, subscribe};
 use super::{
     adapt_for_table, answers, approval_json, fetch, is_open, preview, send_decision, summary_line,
     warn_about_masks, warn_about_open_prompt, with_params,
@@ -37,14 +37,12 @@ const PARAMS_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a hook usually needs to pass a new request to its coding agent.
 const PROMPT_DELAY: Duration = Duration::from_millis(300);
 
-type Events = Streaming<admin::ApprovalsWatchResponse>;
-
 pub async fn run(args: &RemoteArgs, output: Output) -> Result<(), CliError> {
     let remote = args.connect_as_approver()?;
-    let events = remote.subscribe(admin::ApprovalsWatchRequest {}).await?;
+    let events = subscribe(&remote).await?;
     match (output == Output::Table).then(Keys::open).flatten() {
         Some(keys) => {
-            let _registration = local_node::is_admin_certificate(&args.cert).then(register_watcher);
+            let _registration = args.is_local_admin().then(register_watcher);
             ask_about_each(&remote, events, keys).await
         }
         None => print_events(&remote, events, output).await,
@@ -53,8 +51,8 @@ pub async fn run(args: &RemoteArgs, output: Output) -> Result<(), CliError> {
 
 /// Prints the open requests, and then each change. An event without a request marks the end of the
 /// initial list.
-async fn print_events(remote: &Remote, mut events: Events, output: Output) -> Result<(), CliError> {
-    while let Some(event) = events.message().await? {
+async fn print_events(remote: &Remote, mut events: Events<'_>, output: Output) -> Result<(), CliError> {
+    while let Some(event) = events.try_next().await? {
         if let Some(approval) = event.approval {
             let approval = with_params(remote, approval).await;
             let line = format!("{} {}", summary_line(&approval), preview(&approval));
@@ -67,7 +65,7 @@ async fn print_events(remote: &Remote, mut events: Events, output: Output) -> Re
     Ok(())
 }
 
-async fn ask_about_each(remote: &Remote, events: Events, mut keys: Keys) -> Result<(), CliError> {
+async fn ask_about_each(remote: &Remote, events: Events<'_>, mut keys: Keys) -> Result<(), CliError> {
     let mut queue = Queue {
         events,
         open: Vec::new(),
@@ -205,8 +203,8 @@ async fn answer(remote: &Remote, approval: &admin::Approval, key: char) -> Resul
 }
 
 /// The open requests, in the order of their arrival. The cluster limits their number.
-struct Queue {
-    events: Events,
+struct Queue<'a> {
+    events: Events<'a>,
     open: Vec<OpenRequest>,
 }
 
@@ -216,7 +214,7 @@ struct OpenRequest {
     is_shown: bool,
 }
 
-impl Queue {
+impl Queue<'_> {
     /// Waits for a request that has not been shown in its current form, and returns its ID.
     async fn next_unshown(&mut self) -> Result<String, CliError> {
         loop {
@@ -237,7 +235,7 @@ impl Queue {
 
     /// Applies the next event. No event is lost if the future is dropped.
     async fn receive(&mut self) -> Result<(), CliError> {
-        let event = self.events.message().await?;
+        let event = self.events.try_next().await?;
         let event =
             event.ok_or_else(|| CliError::unavailable("the node has stopped sending approval requests"))?;
         let Some(approval) = event.approval else {

@@ -17,12 +17,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         witnesses.push((url.as_str(), key.parse::<WitnessKey>().map_err(CliError::usage)?));
     }
     let (remote, checkpoint) = if args.cosigned || !witnesses.is_empty() {
-        fetch_cosigned(
-            &args.remote.endpoints,
-            &args.remote.credentials(),
-            args.remote.timeout,
-        )
-        .await?
+        fetch_cosigned(&args.remote.options()?).await?
     } else {
         let remote = args.remote.connect()?;
         // A size of 0 selects the latest checkpoint.

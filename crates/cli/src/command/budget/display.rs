@@ -193,7 +193,7 @@ fn budget_json(budget: &admin::Budget) -> Value {
     value
 }
 
-fn balance_json(balance: &admin::Balance) -> Value {
+pub fn balance_json(balance: &admin::Balance) -> Value {
     let nanos = |text: &str| {
         text.parse()
             .ok()

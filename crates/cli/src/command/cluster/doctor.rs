@@ -29,19 +29,34 @@ pub async fn run(args: StatusCheck, output: Output) -> Result<(), CliError> {
         .map(|file| (SupportedAgent::CLAUDE_CODE, file));
     let (hook_problems, agents) = haltgate_coding_agents::doctor::check(&dir, replacement);
     let mut problems = Vec::new();
-    if let (Some(ca), Some(cert), Some(key)) = (args.ca, args.cert, args.key) {
+    if args.cert.is_some() || args.login.is_some() {
         let remote = RemoteArgs {
             endpoints: if args.endpoints.is_empty() {
                 vec![DEFAULT_ENDPOINT.to_owned()]
             } else {
                 args.endpoints
             },
-            ca,
-            cert,
-            key,
+            ca: args.ca,
+            cert: args.cert,
+            key: args.key,
+            login: args.login,
             timeout: args.timeout,
         };
-        problems.extend(check_cluster(&remote.options(), args.api_key.as_deref()).await);
+        if remote.login.is_some() && remote.own_organization().is_some() {
+            let account = remote
+                .connect()?
+                .call(admin::AccountGetRequest { omit_activity: true })
+                .await;
+            problems.extend(account.err().map(|error| {
+                Problem::new(
+                    format!("your login does not work: {error}"),
+                    "run `haltgate login`",
+                )
+            }));
+            describe_hooks(&agents);
+        } else {
+            problems.extend(check_cluster(&remote.options()?, args.api_key.as_deref()).await);
+        }
     } else {
         if !args.endpoints.is_empty() {
             return Err(CliError::usage("checking a cluster needs an admin's certificate")
@@ -82,7 +97,7 @@ async fn check_local_node(timeout: Duration) -> Result<Vec<Problem>, CliError> {
     // A node that has just started serves calls before its periodic readiness check has passed. If
     // the node does not become ready, the checks below report the reason.
     let _ = tokio::time::timeout(timeout, wait_until_ready(&remote.connect()?)).await;
-    let problems = check_cluster(&remote.options(), None).await;
+    let problems = check_cluster(&remote.options()?, None).await;
     Ok(problems.into_iter().map(Problem::for_local_node).collect())
 }
 

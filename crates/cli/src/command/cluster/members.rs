@@ -116,7 +116,9 @@ fn row(member: &admin::Member, leader_id: u64) -> Value {
 /// continues the join even if this command is interrupted.
 pub async fn join(args: Join, output: Output) -> Result<(), CliError> {
     let addresses = Config::load(&args.config)?.member();
-    let new_node = args.remote.options().connect_to(&addresses.client)?;
+    // The new node has no state yet, so it cannot verify a login.
+    let endpoint = std::slice::from_ref(&addresses.client);
+    let new_node = Remote::new(endpoint, &args.remote.credentials()?, args.remote.timeout)?;
     let initial = new_node.status().await?;
     let member = admin::Member {
         node_id: initial.node_id,

@@ -11,7 +11,6 @@ mod organization;
 use haltgate_decision::hex;
 use haltgate_doctor::Problem;
 use haltgate_doctor::health::{degraded_reason, query_cluster, query_node};
-use haltgate_server::identity::Identity;
 use haltgate_terminal::ExitStatus;
 use haltgate_terminal::output::{self, Style, outln};
 use haltgate_wire::proto::haltgate::admin::v1::ClusterStatusResponse;
@@ -20,6 +19,7 @@ use serde_json::{Value, json};
 use crate::args::{Output, Status};
 use crate::command::cluster::members;
 use crate::command::guard::shadow;
+use crate::command::login::whoami;
 use crate::command::prices::{check_prices, warn_about_prices};
 use crate::connection::no_certificate;
 use crate::error::CliError;
@@ -30,21 +30,27 @@ const KUBERNETES_HINT: &str = "with the Helm chart, do not run the commands abov
 
 pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
     let remote = args.remote.ok_or_else(no_certificate)?;
+    if remote.is_only_member() {
+        return Box::pin(whoami(&remote, output)).await;
+    }
     if !args.local
         && !args.state_hash
-        && let Ok((_, user)) = remote.credentials().name()
-        && let Ok(identity) = Identity::parse_user(&user)
-        && let Some(id) = identity.organization()
+        && let Some((user, id)) = remote.identity().zip(remote.own_organization())
     {
         return organization::run(&remote.connect()?, id.as_str(), &user, output).await;
     }
-    let cluster = remote.options();
+    let cluster = remote.options()?;
     let (status, mut problems) = query_node(&cluster, args.state_hash).await?;
     let (cluster_problems, blocks) = match args.local {
         true => Default::default(),
         false => query_cluster(&cluster, &status).await?,
     };
     problems.extend(cluster_problems);
+    if remote.login.is_some() && !args.local && status.members.len() > 1 {
+        output::note(
+            "a login shows only this node's warnings; query another with --endpoints https://HOST:PORT",
+        );
+    }
     // If the blocks could not be read, this request would only fail in the same way.
     let shadow_scopes = match blocks.log_index {
         0 => None,

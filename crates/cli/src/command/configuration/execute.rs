@@ -15,6 +15,7 @@ use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::rpc::Unary;
 use tonic::Code;
 
+use crate::command::access::issuer::check_confirmed;
 use crate::command::guard::preview::print_lint_warnings;
 use crate::error::CliError;
 
@@ -27,6 +28,8 @@ const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// Runs the stages in order. After a failure, the later stages skip that organization. A step for
 /// all organizations may depend on any earlier one, so the plan then ends before it.
+///
+/// An issuer that waits for a second admin does not delay the other steps.
 pub async fn execute(remote: &Remote, plan: &Plan, justification: &str) -> Result<(), CliError> {
     let (mut failed, mut last_error) = (BTreeSet::new(), None);
     for stage in &plan.stages {
@@ -43,13 +46,13 @@ pub async fn execute(remote: &Remote, plan: &Plan, justification: &str) -> Resul
         let mut results = stream::iter(running).buffer_unordered(CONCURRENCY);
         while let Some(result) = results.next().await {
             let Err((step, error)) = result else { continue };
-            let Some(organization) = step
-                .organization()
-                .filter(|_| error.status() != ExitStatus::Unavailable)
-            else {
-                return Err(error);
-            };
-            failed.insert(organization);
+            match (error.status(), step.organization()) {
+                (ExitStatus::NeedsApproval, None) => {}
+                (ExitStatus::Unavailable, _) | (_, None) => return Err(error),
+                (_, Some(organization)) => {
+                    failed.insert(organization);
+                }
+            }
             if let Some(earlier) = last_error.replace(error) {
                 output::warning(&earlier.to_string());
             }
@@ -135,6 +138,30 @@ async fn run_step(remote: &Remote, step: &Step, justification: String) -> Result
                 justification,
             };
             (send(remote, &request).await.map(drop), format!("delete {id}"))
+        }
+        Step::SetIssuer(name, issuer) => {
+            let request = admin::IssuersSetRequest {
+                request_id,
+                name: name.clone(),
+                issuer: Some(*issuer.clone()),
+                justification,
+            };
+            let result = send(remote, &request).await;
+            if let Ok(response) = &result {
+                check_confirmed(name, response)?;
+            }
+            (result.map(drop), format!("set the issuer {name}"))
+        }
+        Step::DeleteIssuer(name) => {
+            let request = admin::IssuersDeleteRequest {
+                request_id,
+                name: name.clone(),
+                justification,
+            };
+            (
+                send(remote, &request).await.map(drop),
+                format!("delete the issuer {name}"),
+            )
         }
         Step::WriteGuards(bundle) => return write_guards(remote, bundle, &justification).await,
     };

@@ -18,6 +18,8 @@ pub fn totals(changes: &[Change]) -> String {
 
 pub fn print(change: &Change) {
     let (mark, lines_max) = match change.action {
+        // A second admin must see all of the settings that they confirm.
+        Action::Add if change.kind == "issuer" => ('+', usize::MAX),
         Action::Add => ('+', NEW_LINES_MAX),
         Action::Change => ('~', usize::MAX),
         Action::Remove => ('-', usize::MAX),

@@ -11,11 +11,7 @@ use crate::error::CliError;
 /// Returns the full scope of the guard that a command writes.
 pub async fn to_write(scope: &str, owner: &OwnerArgs, remote: &RemoteArgs) -> Result<String, CliError> {
     // A user who is not an operator cannot create a guard.
-    match remote
-        .credentials()
-        .name()
-        .is_ok_and(|(_, user)| needs_ownership(&user))
-    {
+    match remote.identity().is_some_and(|user| needs_ownership(&user)) {
         true => existing(scope, owner, remote).await,
         false => with_owner(scope, owner, remote),
     }

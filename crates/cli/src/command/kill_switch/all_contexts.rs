@@ -12,7 +12,7 @@ use super::{
     engage_request, keep_trying, note_run_stop_limit, open_prompts, proxy_names, warn_about_private_nodes,
 };
 use crate::args::{EngageKill, Output, RemoteArgs};
-use crate::command::context::{self, Context};
+use crate::command::context;
 use crate::error::CliError;
 
 const NOT_ENGAGED: &str = "the kill switch was NOT engaged";
@@ -20,7 +20,7 @@ const NOT_ENGAGED: &str = "the kill switch was NOT engaged";
 /// The result of the request for one context.
 struct Outcome {
     name: String,
-    /// The connection options, unless the local node could not be started.
+    /// The connection options, unless the context could not be opened.
     remote: Option<RemoteArgs>,
     result: Result<HaltsEngageResponse, CliError>,
     prompts: Vec<OpenPrompt>,
@@ -37,13 +37,13 @@ pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
         .parse::<Scope>()
         .map_err(|error| CliError::usage(error).context(NOT_ENGAGED))?;
     let contexts = context::all().map_err(|error| error.context(NOT_ENGAGED))?;
-    let outcomes = join_all(contexts.into_iter().map(|(name, saved)| send(args, name, saved))).await;
+    let outcomes = join_all(contexts.into_iter().map(|name| send(args, name))).await;
     // The table is printed last, because writing to a closed pipe ends the process.
     output.list(
         &Vec::from_iter(outcomes.iter().map(row)),
         "context engaged mode scope_found not_confirmed_by unconfirmed_proxies",
     );
-    if args.remote.has_certificate()
+    if args.remote.has_credentials()
         && outcomes
             .iter()
             .flat_map(|outcome| &outcome.remote)
@@ -64,14 +64,12 @@ pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
     check(&outcomes, &scope)
 }
 
-async fn send(args: &EngageKill, name: String, saved: Option<Context>) -> Outcome {
+async fn send(args: &EngageKill, name: String) -> Outcome {
     let (mut remote, mut prompts) = (None, Vec::new());
     let result: Result<_, CliError> = async {
-        let context = match saved {
-            Some(context) => context,
-            None => Context::local().await?,
-        };
-        let connection = remote.insert(context.remote(args.remote.timeout)).connect()?;
+        let connection = remote
+            .insert(context::remote(&name, args.remote.timeout).await?)
+            .connect()?;
         let request = engage_request(args, &args.scope);
         let send = || async { connection.call(request.clone()).await.map_err(CliError::from) };
         let response = keep_trying(args, &format!("the context {name}"), send).await?;

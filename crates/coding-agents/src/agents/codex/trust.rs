@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use haltgate_decision::Digest;
 use haltgate_local_node::agent_connection::variable;
 use serde_json::{Value, json};
-use toml_edit::{DocumentMut, Item, Table, TableLike};
+use toml_edit::{DocumentMut, Item, Table};
 
 use super::user_dir;
 use crate::agent::SkipReason;
 use crate::settings::file_change::FileChange;
 use crate::settings::handlers::{Handler, HandlerTest, handlers};
+use crate::settings::value_edits::table;
 use crate::settings::{
     Level, SettingsError, invalid_file, json, read, repository_root, with_line_endings_of,
 };
@@ -140,16 +141,6 @@ pub fn edit(hooks: &FileChange, runs_haltgate: HandlerTest) -> Result<FileChange
         change.after = Some(with_line_endings_of(&text, edited));
     }
     Ok(change)
-}
-
-/// Returns a subtable. If it is missing, it is added, but it has no header of its own.
-fn table<'a>(parent: &'a mut dyn TableLike, name: &str) -> Option<&'a mut dyn TableLike> {
-    if !parent.contains_key(name) {
-        let mut table = Table::new();
-        table.set_implicit(true);
-        parent.insert(name, Item::Table(table));
-    }
-    parent.get_mut(name)?.as_table_like_mut()
 }
 
 /// Returns the trust entry of a hook from the contents of `config.toml`.

@@ -44,7 +44,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(50);
 pub async fn register(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
-    message: proto::RegisterRequest,
+    mut message: proto::RegisterRequest,
 ) -> Result<proto::RegisterResponse, RpcError> {
     // A node whose emergency stop is engaged opens no sessions and allows no calls. The other
     // handlers in this file still work, so that agents can report outcomes and end sessions.
@@ -54,6 +54,15 @@ pub async fn register(
     let principal = ctx.principal();
     if let Some(id) = principal.delegated_session() {
         return register_worker(state, ctx, id, &message).await;
+    }
+    // An LLM proxy cannot tell a personal key from other keys.
+    let session_key = haltgate_wire::agent::proxy::identity_session_key(&message.session_key);
+    if session_key != message.session_key
+        && let Some(id) = &principal.credential
+        && let Some(key) = state.cluster.read_local(|view| query::credential(view, id))?
+        && key.is_personal_key()
+    {
+        message.session_key = session_key.to_owned();
     }
     let (register, protocol) = haltgate_wire::agent::register(&message, principal)?;
     if !register.by.may_act_as(&register.organization, &register.agent) {

@@ -33,20 +33,24 @@ pub async fn issue(
     let stored = (key.id.clone(), key.digest());
     let command = admin::issue_credential(&message, ctx.principal(), holder.principal(), stored)?;
     let issued = state.propose(ctx, command).await?;
-    // A retry returns the key of the first attempt, whose secret is no longer known.
-    if issued.id != key.id {
-        let reason = format!(
-            "this request already created the API key {}, whose secret cannot be displayed again; revoke it and issue a new one",
-            issued.id
-        );
-        return Err(RpcError::new(Code::FailedPrecondition, reason));
-    }
     Ok(proto::CredentialsIssueResponse {
         key_id: key.id.as_str().to_owned(),
-        key: key.expose(),
+        key: reveal(&key, &issued.id)?,
         expires_at_ns: haltgate_wire::agent::nanoseconds(issued.expires_at),
         log_index: issued.position.log_index,
     })
+}
+
+/// Returns the text of a new key. A retry has `issued` the key of the first attempt instead, whose
+/// secret is no longer known.
+pub(super) fn reveal(key: &ApiKey, issued: &CredentialId) -> Result<String, RpcError> {
+    if *issued == key.id {
+        return Ok(key.expose());
+    }
+    let reason = format!(
+        "this request already created the API key {issued}, whose secret cannot be displayed again; revoke it and issue a new one"
+    );
+    Err(RpcError::new(Code::FailedPrecondition, reason))
 }
 
 pub async fn list(
@@ -93,9 +97,10 @@ pub async fn open_console(
     let until = match &ctx.caller.credential {
         PresentedCredential::Certificate { not_after, .. } => u64::try_from(*not_after).ok(),
         PresentedCredential::Absent
-        | PresentedCredential::Oidc
+        | PresentedCredential::Jwt(_)
         | PresentedCredential::ApiKey(..)
         | PresentedCredential::Token(..)
+        | PresentedCredential::Login(_)
         | PresentedCredential::Delegation(..)
         | PresentedCredential::Console(..) => None,
     };
@@ -126,7 +131,7 @@ pub async fn open_console(
             trust_store.requires_signature(CommandKind::Release, &ctx.identity.to_string())
         };
         // The key `()` selects the cluster's only `TrustStore` row.
-        Ok(proof.is_none() && view.get(&())?.is_some_and(must_sign))
+        Ok(proof.is_none() && !ctx.identity.is_member() && view.get(&())?.is_some_and(must_sign))
     })?;
     Ok(proto::CredentialsOpenConsoleResponse {
         signing_unavailable,

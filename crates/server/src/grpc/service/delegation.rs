@@ -30,6 +30,9 @@ pub async fn delegate(
         let since_epoch = DurationNs::from_secs(u64::try_from(*not_after).unwrap_or(0));
         command.certificate_expires_at = Some(Timestamp::ZERO.plus(since_epoch));
     }
+    if let PresentedCredential::Jwt(token) = &ctx.caller.credential {
+        command.certificate_expires_at = Some(token.expires_at);
+    }
     state.check_session_owner(ctx, &command.parent).await?;
     let child = state.propose(ctx, command).await?.session;
     let key = credential_id(&child).and_then(|id| ApiKey::with_secret(id, &message.secret));

@@ -293,6 +293,7 @@ fn issue_credential(
         token_access: None,
         label: None,
         last_used_at: None,
+        user: None,
     };
     ctx.save(Record::new(id, credential));
     Ok(())

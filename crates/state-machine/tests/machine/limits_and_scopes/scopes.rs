@@ -33,6 +33,7 @@ fn principal_acts_only_as_listed_agents_of_its_organization() {
             certificate_keys: None,
             proxy: None,
             attribution: None,
+            issuer: None,
         };
         let (organization, agent) = (
             OrganizationId::parse(organization).unwrap(),

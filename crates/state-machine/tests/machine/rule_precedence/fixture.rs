@@ -246,6 +246,7 @@ impl World {
                 certificate_keys: None,
                 proxy: None,
                 attribution: None,
+                issuer: None,
             },
             approval: id.clone(),
             decision: ApprovalDecision::Approve,
@@ -298,6 +299,7 @@ pub fn root() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 
@@ -311,6 +313,7 @@ pub fn bot() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 

@@ -83,6 +83,7 @@ impl Script {
                 certificate_keys: args.take_key("certificate").map(|key| vec![key.to_owned()]),
                 proxy: None,
                 attribution: None,
+                issuer: None,
             },
         };
         let decision = match name {
@@ -145,6 +146,7 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
             certificate_keys: None,
             proxy: None,
             attribution: None,
+            issuer: None,
         })
     };
     let user_organization = args.take_key("user_org").unwrap_or("acme");

@@ -86,6 +86,7 @@ pub fn root() -> Principal {
         certificate_keys: None,
         proxy: None,
         attribution: None,
+        issuer: None,
     }
 }
 
@@ -112,6 +113,7 @@ pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, ScriptErro
             certificate_keys: None,
             proxy: None,
             attribution: None,
+            issuer: None,
         },
     };
     Ok(Principal {

@@ -28,6 +28,11 @@ pub async fn search(
 ) -> Result<proto::AuditSearchResponse, RpcError> {
     let mut search = audit_search::search(&message)?;
     restrict_to_tenant(state, ctx, &mut search.filter.organization)?;
+    let organization = search.filter.organization.as_ref();
+    let ctx = &ctx.preferring(
+        Rpc::AuditStream,
+        organization.map_or(Target::Cluster, Target::Organization),
+    );
     let sessions_only = !rbac::permits(&ctx.identity, Rpc::AuditStream, Target::CheckedLater);
     search.filter.sessions_only = sessions_only;
     let (response, head_sequence) = query(state, ctx, move |index, log| index.search(log, &search)).await?;

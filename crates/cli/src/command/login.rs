@@ -1,0 +1,117 @@
+//! `haltgate login`, `haltgate logout` and `haltgate whoami`.
+
+use haltgate_decision::NanoUsd;
+use haltgate_local_node::saved_login::{Flow, SavedLogin, normalize_url};
+use haltgate_terminal::output::{self, one_line, outln};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use serde_json::json;
+
+use crate::args::{Login, Output, RemoteArgs};
+use crate::command::budget::{balance_json, print_balances};
+use crate::command::context;
+use crate::error::CliError;
+
+/// The number of runs and denials in the tables of `whoami`. The JSON output has all of them.
+const ROWS_SHOWN: usize = 5;
+
+pub async fn login(args: Login, output: Output) -> Result<(), CliError> {
+    let url = cluster_url(args.url)?.ok_or_else(|| {
+        CliError::usage("the cluster's URL is missing").with_hint("run `haltgate login https://HOST`")
+    })?;
+    let flow = if args.device { Flow::Device } else { Flow::Browser };
+    let login = Box::pin(SavedLogin::sign_in(
+        &url,
+        args.ca.as_deref(),
+        args.issuer.as_deref(),
+        flow,
+    ))
+    .await?;
+    let value = json!({
+        "url": url, "user": login.user, "organization": login.organization, "identities": login.identities,
+    });
+    output.summary(value, one_line(&format!("signed in to {url} as {}", login.user)));
+    context::select(&url)
+}
+
+pub async fn logout(url: Option<String>, output: Output) -> Result<(), CliError> {
+    let Some(url) = cluster_url(url)? else {
+        output.summary(json!({ "signed_out": false }), "you are not signed in");
+        return Ok(());
+    };
+    SavedLogin::sign_out(&url).await?;
+    context::deselect(&url)?;
+    output.summary(
+        json!({ "url": url, "signed_out": true }),
+        format!("signed out of {url}"),
+    );
+    Ok(())
+}
+
+/// Returns the given URL, or else that of the selected login, or else that of the latest one.
+fn cluster_url(given: Option<String>) -> Result<Option<String>, CliError> {
+    context::check_outside_run()?;
+    Ok(
+        match given.or_else(|| context::selected().filter(|name| context::is_login(name))) {
+            Some(url) => Some(normalize_url(&url)?),
+            None => SavedLogin::current()?.map(|login| login.url),
+        },
+    )
+}
+
+pub async fn whoami(remote: &RemoteArgs, output: Output) -> Result<(), CliError> {
+    let Some(login) = &remote.login else {
+        let (_, identity) = remote.credentials()?.name()?;
+        let value =
+            json!({ "identities": [identity], "certificate": remote.cert, "endpoints": remote.endpoints });
+        output.object(&value, "identities certificate endpoints");
+        return Ok(());
+    };
+    let account = remote
+        .connect()?
+        .call(admin::AccountGetRequest::default())
+        .await?;
+    let usd = |nanos: i64| NanoUsd::new(nanos).to_string();
+    let spent = |usage: Option<admin::UsageRow>| usd(usage.map_or(0, |row| row.cost_nanos));
+    let runs = Vec::from_iter(account.runs.iter().map(|run| {
+        json!({
+            "run": run.name, "session": run.session_id, "agent": run.agent_id, "status": run.status,
+            "calls": run.calls, "cost_usd": usd(run.cost_nanos), "last_activity_ns": run.last_activity_ns,
+        })
+    }));
+    let denials = Vec::from_iter(account.denials.iter().map(|denial| {
+        json!({
+            "denied_at_ns": denial.time_ns, "session": denial.session_id, "tool": denial.tool,
+            "reason": denial.reason, "detail": denial.detail,
+            "budget": denial.balance.as_ref().map(|balance| &balance.budget),
+        })
+    }));
+    let value = json!({
+        "url": login.url, "user": account.user, "organization": account.organization_id,
+        "team": account.team, "agent": account.agent_id, "issuer": account.issuer,
+        "identities": account.identities, "sign_in_due_ns": account.sign_in_due_ns,
+        "spent_today_usd": spent(account.today), "spent_30_days_usd": spent(account.last_30_days),
+        "balances": Vec::from_iter(account.balances.iter().map(balance_json)),
+        "runs": runs, "denials": denials,
+    });
+    output.object(
+        &value,
+        "url user team identities spent_today_usd spent_30_days_usd",
+    );
+    if output == Output::Table {
+        print_balances(&account.balances);
+        for (mut rows, columns) in [
+            (runs, "run status calls cost_usd last_activity"),
+            (denials, "denied_at tool reason budget detail"),
+        ] {
+            rows.truncate(ROWS_SHOWN);
+            if !rows.is_empty() {
+                outln!("");
+                output.list(&rows, columns);
+            }
+        }
+    }
+    if !account.index_problem.is_empty() {
+        output::note(&account.index_problem);
+    }
+    Ok(())
+}

@@ -1,0 +1,278 @@
+//! The public routes under `/v1/oauth`, with which `haltgate login` signs in.
+//!
+//! They use the names and errors of OAuth 2.0 (RFC 6749). A request is a form or a JSON object.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use futures::future::join_all;
+use haltgate_cluster::{Clock as _, SystemClock};
+use haltgate_wire::{Code, RpcError};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+
+use crate::http::sign_in::NewCredential;
+use crate::http::state::{HttpState, NO_CALLER};
+use crate::identity::bearer_credential::LoginToken;
+use crate::identity::caller::{Caller, PresentedCredential};
+use crate::issuers::connections::FetchError;
+use crate::issuers::trusted_issuer::{DEVICE_GRANT, Grant, TrustedIssuer};
+
+const ISSUERS_PATH: &str = "/v1/oauth/issuers";
+const DEVICE_PATH: &str = "/v1/oauth/device";
+/// The `grant_type` with which a workload presents its JWT (RFC 7523).
+const JWT_GRANT: &str = "urn:ietf:params:oauth:grant-type:jwt-bearer";
+/// The size limit of a request. The largest field is a token, which must also fit into a header.
+const BODY_BYTES_MAX: usize = 32 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The issuer's errors that concern the grant. Any other error is a fault of the issuer or of this
+/// cluster's settings, and must not make the client discard its refresh token.
+const GRANT_ERRORS: [&str; 5] = [
+    "invalid_grant",
+    "authorization_pending",
+    "slow_down",
+    "expired_token",
+    "access_denied",
+];
+
+pub fn routes(http: &Arc<HttpState>) -> Router {
+    Router::new()
+        .route(ISSUERS_PATH, get(serve))
+        .route(DEVICE_PATH, post(serve))
+        .route("/v1/oauth/token", post(serve))
+        .with_state(Arc::clone(http))
+}
+
+async fn serve(State(http): State<Arc<HttpState>>, request: Request) -> Response {
+    let mut response = match Box::pin(handle(&http, request)).await {
+        Ok(body) => Json(body).into_response(),
+        Err(error) => (error.status, Json(error)).into_response(),
+    };
+    response
+        .headers_mut()
+        .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+async fn handle(http: &Arc<HttpState>, request: Request) -> Result<Value, OauthError> {
+    let connection = request.extensions().get::<Arc<Caller>>().cloned();
+    let connection = connection.ok_or_else(|| RpcError::internal(NO_CALLER))?;
+    if request.uri().path() == ISSUERS_PATH {
+        return list_issuers(http, &connection).await;
+    }
+    let is_device = request.uri().path() == DEVICE_PATH;
+    let fields = Fields::read(http.limit_body(request, Arc::clone(&connection))).await?;
+    if !is_device && fields.get("grant_type") == Some(JWT_GRANT) {
+        return confirm_workload(http, &connection, fields.require("assertion")?).await;
+    }
+    // A separate task keeps its permit even if the client disconnects.
+    let shared = Arc::clone(http);
+    let task = http.user_runtime.spawn(async move {
+        if !is_device {
+            return Box::pin(create_login(&shared, &connection, &fields)).await;
+        }
+        let (issuer, _permit) = shared.admit_sign_in(&connection, fields.get("issuer")).await?;
+        Ok(issuer.start_device_flow().await?)
+    });
+    task.await.map_err(RpcError::internal)?
+}
+
+/// Lists the login issuers whose endpoints are known, so that one outage does not affect the others.
+async fn list_issuers(http: &HttpState, connection: &Caller) -> Result<Value, OauthError> {
+    let _permit = http.state.admission.acquire(&http.logins, connection, 1)?;
+    http.catch_up(connection).await?;
+    let issuers = http.issuers.login_issuers()?;
+    let results = join_all(issuers.iter().map(describe_issuer)).await;
+    let available = Vec::from_iter(results.iter().flatten());
+    match results.first() {
+        Some(Err(error)) if available.is_empty() => Err(error.clone().into()),
+        _ => Ok(json!({ "issuers": available })),
+    }
+}
+
+async fn describe_issuer(issuer: &TrustedIssuer) -> Result<Value, FetchError> {
+    let (endpoint, discovery) = (
+        issuer.authorization_endpoint().await?,
+        issuer.keys.discovery().await?,
+    );
+    Ok(json!({
+        "name": issuer.name(),
+        "authorization_endpoint": endpoint,
+        "client_id": issuer.settings.audience,
+        "scopes": issuer.scopes(),
+        "supports_device_flow": discovery.device_authorization_endpoint.is_some(),
+    }))
+}
+
+/// Returns a valid JWT as its own access token, for clients that always exchange their token.
+async fn confirm_workload(
+    http: &HttpState,
+    connection: &Caller,
+    assertion: &str,
+) -> Result<Value, OauthError> {
+    let assertion = assertion.trim();
+    let token = http.workload_token(connection, assertion).await?;
+    let expires_in = token.expires_at.since(SystemClock::default().now()).secs();
+    let caller = Caller::new(
+        token.identity.clone(),
+        connection.address,
+        PresentedCredential::Jwt(token),
+    );
+    http.state.admission.authenticate(&caller)?;
+    Ok(json!({ "access_token": assertion, "token_type": "Bearer", "expires_in": expires_in }))
+}
+
+async fn create_login(http: &HttpState, connection: &Caller, fields: &Fields) -> Result<Value, OauthError> {
+    let grant = fields.grant()?;
+    let (issuer, _permit) = http.admit_sign_in(connection, fields.get("issuer")).await?;
+    let (tokens, login) = (issuer.exchange(grant).await?, LoginToken::generate());
+    let credential = NewCredential {
+        id: login.id().clone(),
+        secret: login.digest(),
+        for_console: false,
+    };
+    let signed_in = http.sign_in(&issuer, grant, &tokens, credential).await;
+    let (user, issued) = signed_in.map_err(|error| OauthError {
+        // After any other grant, the refresh token would let the client skip the failed check.
+        refresh_token: tokens
+            .refresh_token
+            .clone()
+            .filter(|_| matches!(grant, Grant::Refresh(_))),
+        ..OauthError::from(error)
+    })?;
+    let mut response = json!({
+        "access_token": login.expose(),
+        "token_type": "Bearer",
+        "expires_in": issued.expires_at.since(issued.position.time).secs(),
+        "refresh_token": tokens.refresh_token,
+        "issuer": issuer.name(),
+        "user": user.name.as_str(),
+        "organization": user.organization.as_str(),
+        "identities": user.identities,
+        "proxy_url": issuer.settings.login.as_ref().and_then(|login| login.proxy_url.as_ref()),
+    });
+    if let Value::Object(fields) = &mut response {
+        fields.retain(|_, value| !value.is_null());
+    }
+    Ok(response)
+}
+
+/// The fields of a request.
+struct Fields(Map<String, Value>);
+
+impl Fields {
+    async fn read(request: Request) -> Result<Self, OauthError> {
+        let invalid = || OauthError::invalid("the body must be a form or a JSON object of at most 32 KiB");
+        let reading = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX);
+        let Ok(Ok(body)) = tokio::time::timeout(BODY_TIMEOUT, reading).await else {
+            return Err(invalid());
+        };
+        if body.trim_ascii_start().starts_with(b"{") {
+            return serde_json::from_slice(&body).map(Self).map_err(|_| invalid());
+        }
+        let pairs = form_urlencoded::parse(&body).into_owned();
+        Ok(Self(
+            pairs.map(|(name, text)| (name, Value::String(text))).collect(),
+        ))
+    }
+
+    fn grant(&self) -> Result<Grant<'_>, OauthError> {
+        Ok(match self.require("grant_type")? {
+            "authorization_code" => Grant::Code {
+                code: self.require("code")?,
+                verifier: self.require("code_verifier")?,
+                nonce: self.require("nonce")?,
+                redirect_uri: self.loopback_redirect_uri()?,
+            },
+            DEVICE_GRANT => Grant::Device(self.require("device_code")?),
+            "refresh_token" => Grant::Refresh(self.require("refresh_token")?),
+            _ => {
+                let reason = format!("use authorization_code, refresh_token, {DEVICE_GRANT} or {JWT_GRANT}");
+                return Err(OauthError::new(
+                    StatusCode::BAD_REQUEST,
+                    "unsupported_grant_type",
+                    reason,
+                ));
+            }
+        })
+    }
+
+    /// Returns the redirect URI. A code that was meant for a web application must not give a login.
+    fn loopback_redirect_uri(&self) -> Result<&str, OauthError> {
+        let uri = self.require("redirect_uri")?;
+        match uri
+            .strip_prefix("http://127.0.0.1:")
+            .and_then(|rest| rest.split_once("/callback"))
+        {
+            Some((port, _)) if port.parse::<u16>().is_ok() => Ok(uri),
+            _ => Err(OauthError::invalid(
+                "redirect_uri must be http://127.0.0.1:PORT/callback/ISSUER",
+            )),
+        }
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name)?.as_str().filter(|text| !text.is_empty())
+    }
+
+    fn require(&self, name: &str) -> Result<&str, OauthError> {
+        self.get(name)
+            .ok_or_else(|| OauthError::invalid(&format!("the field {name} is required")))
+    }
+}
+
+/// An error response (RFC 6749, section 5.2).
+#[derive(Serialize)]
+struct OauthError {
+    #[serde(skip)]
+    status: StatusCode,
+    error: &'static str,
+    error_description: String,
+    /// The replacement for a refresh token that the issuer has already consumed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refresh_token: Option<String>,
+}
+
+impl OauthError {
+    fn new(status: StatusCode, error: &'static str, error_description: String) -> Self {
+        Self {
+            status,
+            error,
+            error_description,
+            refresh_token: None,
+        }
+    }
+
+    fn invalid(reason: &str) -> Self {
+        RpcError::new(Code::InvalidRequest, reason).into()
+    }
+}
+
+impl From<RpcError> for OauthError {
+    fn from(failure: RpcError) -> Self {
+        let (status, error) = match failure.code {
+            Code::InvalidRequest => (StatusCode::BAD_REQUEST, "invalid_request"),
+            Code::Unauthenticated => (StatusCode::UNAUTHORIZED, "invalid_grant"),
+            Code::PermissionDenied | Code::FailedPrecondition => (StatusCode::FORBIDDEN, "access_denied"),
+            _ => (StatusCode::SERVICE_UNAVAILABLE, "temporarily_unavailable"),
+        };
+        Self::new(status, error, failure.message)
+    }
+}
+
+impl From<FetchError> for OauthError {
+    fn from(failure: FetchError) -> Self {
+        if let FetchError::Rejected { error, .. } = &failure
+            && let Some(error) = GRANT_ERRORS.into_iter().find(|known| *known == error.as_str())
+        {
+            return Self::new(StatusCode::BAD_REQUEST, error, failure.to_string());
+        }
+        tracing::warn!(reason = %failure, "a sign-in failed at the issuer");
+        RpcError::unavailable(failure.to_string()).into()
+    }
+}

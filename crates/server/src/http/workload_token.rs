@@ -1,0 +1,65 @@
+//! Authenticates a workload that presents a JWT instead of an API key.
+//!
+//! A node verifies each token once and caches the result. Nothing is written to the cluster, so a
+//! fleet can start or rotate its tokens all at once. As for a certificate, `auth::revocation` then
+//! checks on each use that the token is still valid.
+
+use std::sync::Arc;
+
+use haltgate_decision::Digest;
+use haltgate_wire::RpcError;
+
+use crate::http::state::HttpState;
+use crate::identity::Identity;
+use crate::identity::caller::{Caller, WorkloadToken};
+use crate::issuers::jwt::UnverifiedJwt;
+use crate::issuers::trusted_issuer::{TokenError, TrustedIssuer};
+
+impl HttpState {
+    /// Returns the verified form of a workload's JWT.
+    pub(super) async fn workload_token(
+        &self,
+        connection: &Caller,
+        text: &str,
+    ) -> Result<Arc<WorkloadToken>, RpcError> {
+        let is_proxied = matches!(connection.identity, Ok(Identity::Proxy { .. }));
+        let (digest, issuers) = (Digest::sha256(text.as_bytes()), self.issuers.list()?);
+        if let Some(token) = self.workload_tokens.get(&digest)
+            && token.is_valid(is_proxied)
+            && issuers
+                .iter()
+                .any(|issuer| token.holder.issuer.as_deref() == Some(&issuer.id))
+        {
+            return Ok(token);
+        }
+        let token = Arc::new(Box::pin(self.verify_workload(connection, text, is_proxied)).await?);
+        self.workload_tokens.insert(digest, Arc::clone(&token));
+        Ok(token)
+    }
+
+    async fn verify_workload(
+        &self,
+        connection: &Caller,
+        text: &str,
+        is_proxied: bool,
+    ) -> Result<WorkloadToken, RpcError> {
+        let token = UnverifiedJwt::parse(text).map_err(|error| self.refuse_token(None, &error.into()))?;
+        let mut selected = TrustedIssuer::for_workload(&self.issuers.list()?, &token);
+        if selected.is_err() {
+            self.catch_up(connection).await?;
+            selected = TrustedIssuer::for_workload(&self.issuers.list()?, &token);
+        }
+        let issuer = selected.map_err(|error| self.refuse_token(None, &error.into()))?;
+        let verified = issuer.workload(&token, WorkloadToken::grace(is_proxied)).await;
+        verified.map_err(|error| self.refuse_token(Some(issuer.name()), &error))
+    }
+
+    /// Logs and counts a token that failed a check, and returns its error.
+    pub(super) fn refuse_token(&self, issuer: Option<&str>, error: &TokenError) -> RpcError {
+        tracing::warn!(issuer, reason = %error, "refused a JWT");
+        match error {
+            TokenError::Unavailable(_) => RpcError::unavailable(format!("cannot check the token: {error}")),
+            _ => self.state.admission.unauthenticated("jwt", error),
+        }
+    }
+}

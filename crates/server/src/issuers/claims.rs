@@ -1,0 +1,204 @@
+//! Maps the claims about a workload or a person to a Haltgate identity.
+//!
+//! The functions take a list of sources: the token and, if it was fetched, the userinfo response.
+//! Each claim is read from the first source that has it.
+
+use std::collections::BTreeSet;
+
+use haltgate_decision::{AgentId, AttributeValue, Attribution, Digest, IdError, OrganizationId};
+use haltgate_state_machine::row::issuer::{Issuer, RoleRule, render};
+use serde_json::Value;
+
+use crate::identity::{Identity, organization_id};
+use crate::issuers::jwt::{Claims, as_list};
+
+/// The maximum number of characters of untrusted text in a message. Every valid identity path fits.
+const QUOTE_CHARS_MAX: usize = 150;
+/// The number of hexadecimal digits of the hash in a derived name. With 96 bits, an attacker cannot
+/// find a second value that has another user's name.
+const NAME_HASH_DIGITS: usize = 24;
+/// The length of the readable part of a derived name, which then has at most 64 characters.
+const NAME_PREFIX_CHARS_MAX: usize = 38;
+
+/// What an issuer says about a person.
+#[derive(Debug)]
+pub struct Person {
+    pub subject: String,
+    pub organization: OrganizationId,
+    pub name: AgentId,
+    pub agent: AgentId,
+    pub team: Option<AttributeValue>,
+    pub roles: BTreeSet<String>,
+}
+
+/// The reason why the claims do not identify anyone. Untrusted text in the fields has passed
+/// through [`sanitize`].
+#[derive(Debug, thiserror::Error)]
+pub enum ClaimError {
+    #[error(
+        "the issuer did not send the claim `{0}`; an admin must add it there, or change the issuer's settings"
+    )]
+    Missing(String),
+    #[error("the issuer has not verified the email address (`email_verified` is not true)")]
+    UnverifiedEmail,
+    #[error("the claim `{0}` must have exactly one value, but has {1}")]
+    NotSingle(String, usize),
+    #[error(
+        "the claim `{0}` is \"{1}\", which is not permitted; an admin can add it to the issuer's `require`"
+    )]
+    NotPermitted(String, String),
+    #[error("the claims map to \"{0}\", which is not a valid organization")]
+    InvalidOrganization(String),
+    #[error(transparent)]
+    InvalidName(#[from] IdError),
+}
+
+/// Returns the agent, the team and the user of a workload.
+pub fn workload(issuer: &Issuer, sources: &[Claims]) -> Result<(Identity, Attribution), ClaimError> {
+    let (organization, agent) = permitted_agent(issuer, sources)?;
+    let attribution = Attribution {
+        team: attribute(issuer.team.as_deref(), sources)?,
+        user: attribute(issuer.user.as_deref(), sources)?,
+        ..Attribution::default()
+    };
+    Ok((Identity::Agent(organization, agent), attribution))
+}
+
+/// Returns the person that the claims of a login issuer describe.
+pub fn person(issuer: &Issuer, sources: &[Claims]) -> Result<Person, ClaimError> {
+    let (organization, agent) = permitted_agent(issuer, sources)?;
+    let subject = single_value(sources, "sub")?;
+    let name = match issuer.login.as_ref().and_then(|login| login.names.get(&subject)) {
+        Some(explicit) => explicit.clone(),
+        None => name(issuer.user.as_deref().unwrap_or("{sub}"), sources, AgentId::parse)?,
+    };
+    let is_match =
+        |rule: &&RoleRule| values(sources, &rule.claim).is_ok_and(|values| values.contains(&rule.value));
+    Ok(Person {
+        subject,
+        organization,
+        name,
+        agent,
+        team: attribute(issuer.team.as_deref(), sources)?,
+        roles: issuer
+            .roles()
+            .iter()
+            .filter(is_match)
+            .map(|rule| rule.role.clone())
+            .collect(),
+    })
+}
+
+/// Returns whether a claim is missing that could change the result of [`person`].
+pub fn lacks_configured_claim(issuer: &Issuer, sources: &[Claims]) -> bool {
+    let is_missing = |rule: &RoleRule| matches!(values(sources, &rule.claim), Err(ClaimError::Missing(_)));
+    match person(issuer, sources) {
+        Ok(_) => issuer.roles().iter().any(is_missing),
+        Err(error) => matches!(error, ClaimError::Missing(_)),
+    }
+}
+
+/// Escapes and truncates untrusted text for a page or the audit log, to prevent log injection and
+/// spoofing with invisible characters.
+pub fn sanitize(text: &str) -> String {
+    text.escape_debug().take(QUOTE_CHARS_MAX).collect()
+}
+
+/// Checks the required claims, and returns the organization and the agent.
+fn permitted_agent(issuer: &Issuer, sources: &[Claims]) -> Result<(OrganizationId, AgentId), ClaimError> {
+    for (claim, patterns) in &issuer.require {
+        let values = values(sources, claim)?;
+        let is_match = |pattern: &String| match pattern.strip_suffix('*') {
+            Some(prefix) => values.iter().any(|value| value.starts_with(prefix)),
+            None => values.contains(pattern),
+        };
+        if !patterns.iter().any(is_match) {
+            return Err(ClaimError::NotPermitted(
+                claim.clone(),
+                sanitize(&values.join(", ")),
+            ));
+        }
+    }
+    let text = render(&issuer.organization, |claim| single_value(sources, claim))?;
+    let organization =
+        organization_id(&text).map_err(|_| ClaimError::InvalidOrganization(sanitize(&text)))?;
+    Ok((organization, name(&issuer.agent, sources, AgentId::parse)?))
+}
+
+fn attribute(template: Option<&str>, sources: &[Claims]) -> Result<Option<AttributeValue>, ClaimError> {
+    template
+        .map(|template| name(template, sources, AttributeValue::parse))
+        .transpose()
+}
+
+/// Renders the template of a name.
+///
+/// A value that is not a valid name, such as `auth0|123`, gets a name that is derived from its hash.
+/// So does a value that looks like a derived name, so two values never have the same name.
+fn name<T>(
+    template: &str,
+    sources: &[Claims],
+    parse: fn(&str) -> Result<T, IdError>,
+) -> Result<T, ClaimError> {
+    let value = render(template, |claim| single_value(sources, claim))?;
+    let looks_derived = value.rsplit_once("--").is_some_and(|(_, hash)| {
+        hash.len() == NAME_HASH_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
+    });
+    if !looks_derived && let Ok(name) = parse(&value) {
+        return Ok(name);
+    }
+    let is_invalid = |c: char| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_'));
+    let readable = value.trim_start_matches('.').replace(is_invalid, "-");
+    let hash = haltgate_decision::hex(Digest::sha256(value.as_bytes()).as_bytes());
+    Ok(parse(&format!(
+        "{readable:.NAME_PREFIX_CHARS_MAX$}--{hash:.NAME_HASH_DIGITS$}"
+    ))?)
+}
+
+fn single_value(sources: &[Claims], claim: &str) -> Result<String, ClaimError> {
+    match values(sources, claim)?.as_slice() {
+        [value] => Ok(value.clone()),
+        other => Err(ClaimError::NotSingle(claim.to_owned(), other.len())),
+    }
+}
+
+/// Returns the values of a claim as text. Empty strings and objects are omitted.
+fn values(sources: &[Claims], claim: &str) -> Result<Vec<String>, ClaimError> {
+    let value = sources.iter().find_map(|source| lookup(source, claim));
+    let value = value.ok_or_else(|| ClaimError::Missing(claim.to_owned()))?;
+    if claim == "email" {
+        check_verified(sources, value)?;
+    }
+    let to_text = |item: &Value| match item {
+        Value::String(text) if !text.is_empty() => Some(text.clone()),
+        Value::Bool(_) | Value::Number(_) => Some(item.to_string()),
+        _ => None,
+    };
+    Ok(as_list(value).iter().filter_map(to_text).collect())
+}
+
+/// Checks that the provider has verified an email address. `email_verified` counts only in a source
+/// that contains the same address. Some providers send it as a string.
+fn check_verified(sources: &[Claims], email: &Value) -> Result<(), ClaimError> {
+    let mut with_address = sources.iter().filter(|source| source.get("email") == Some(email));
+    match with_address.find_map(|source| source.get("email_verified")) {
+        Some(Value::Bool(true)) => Ok(()),
+        Some(Value::String(text)) if text == "true" => Ok(()),
+        Some(_) => Err(ClaimError::UnverifiedEmail),
+        None => Err(ClaimError::Missing("email_verified".to_owned())),
+    }
+}
+
+/// Finds a claim by its name or by a path such as `realm_access.roles`. A name can itself contain
+/// dots, as in `https://acme.example/roles`, so the whole name is tried first and then each split.
+fn lookup<'c>(claims: &'c Claims, path: &str) -> Option<&'c Value> {
+    claims.get(path).filter(|value| !value.is_null()).or_else(|| {
+        path.match_indices('.').find_map(|(dot, _)| {
+            let (name, rest) = path.split_at_checked(dot)?;
+            lookup(claims.get(name)?.as_object()?, rest.strip_prefix('.')?)
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,58 @@
+//! Decides whether a credential is valid. Commands, queries and tickets all use these rules.
+//!
+//! Changing an issuer does not update the credentials that derive from it, because there can be any
+//! number of them. Each check compares revisions instead. An ordinary API key needs no further row.
+
+use haltgate_decision::Timestamp;
+
+use crate::principal::IssuerRef;
+use crate::row::{Credential, Fault, IssuerState, Read as _, Rows, User};
+
+/// Returns whether a credential is valid, and so is the API key from which it was delegated.
+pub(crate) fn is_valid(
+    rows: &(impl Rows + ?Sized),
+    credential: &Credential,
+    now: Timestamp,
+) -> Result<bool, Fault> {
+    let is_current = |found: &Credential| -> Result<bool, Fault> {
+        Ok(now < found.expires_at && is_trusted(rows, found, now)?)
+    };
+    if let Some(id) = credential.issuing_key()
+        && !rows
+            .get::<Credential>(id)?
+            .map_or(Ok(false), |key| is_current(&key))?
+    {
+        return Ok(false);
+    }
+    is_current(credential)
+}
+
+/// Returns whether the issuer and the sign-in behind a credential, if it has any, are still valid.
+pub(crate) fn is_trusted(
+    rows: &(impl Rows + ?Sized),
+    credential: &Credential,
+    now: Timestamp,
+) -> Result<bool, Fault> {
+    let Some(origin) = &credential.user else {
+        let issuer = credential.holder.issuer.as_deref();
+        return issuer.map_or(Ok(true), |issuer| is_issuer_current(rows, issuer));
+    };
+    let state = rows.get::<IssuerState>(&origin.issuer.name)?;
+    let Some((state, user)) = state.zip(rows.get::<User>(&origin.member)?) else {
+        return Ok(false);
+    };
+    Ok(state.accepts(origin)
+        && user.signed_in_at != Timestamp::ZERO
+        && state
+            .sign_in_interval
+            .is_some_and(|interval| now < user.signed_in_at.plus(interval)))
+}
+
+/// Returns whether an issuer exists and has this revision.
+///
+/// # Errors
+/// Fails if the rows cannot be read.
+pub fn is_issuer_current(rows: &(impl Rows + ?Sized), issuer: &IssuerRef) -> Result<bool, Fault> {
+    let state = rows.get::<IssuerState>(&issuer.name)?;
+    Ok(state.is_some_and(|state| state.revision == issuer.revision))
+}

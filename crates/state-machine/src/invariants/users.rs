@@ -1,0 +1,69 @@
+//! Checks issuers and users against their credentials and indexes.
+
+use super::Check;
+use crate::row::{Key, Row, User};
+
+impl Check<'_> {
+    pub(super) fn users(&mut self) {
+        for (key, row) in self.rows {
+            let is_consistent = self.is_user_row_consistent(key, row);
+            self.require(is_consistent, || {
+                format!("{key:?} disagrees with its issuer, its user or an index")
+            });
+        }
+    }
+
+    fn is_user_row_consistent(&self, key: &Key, row: &Row) -> bool {
+        let exists = |key: Key| self.rows.contains_key(&key);
+        match (key, row) {
+            (Key::Issuer(name), _) => exists(Key::IssuerState(name.clone())),
+            (Key::IssuerState(name), _) => exists(Key::Issuer(name.clone())),
+            (Key::User(id), Row::User(user)) => {
+                user.identities.first() == Some(id)
+                    && user
+                        .identities
+                        .iter()
+                        .all(|identity| exists(Key::UserIndex(identity.clone(), id.clone())))
+            }
+            (Key::Subject(id), Row::Subject(pin)) => {
+                self.find_user(&pin.user).is_some_and(|user| user.subject == *id)
+            }
+            (Key::UserIndex(identity, id), _) => self
+                .find_user(id)
+                .is_some_and(|user| user.identities.contains(identity)),
+            (Key::UserCredentialIndex(_, id) | Key::PersonalKeyIndex(_, id), _) => {
+                exists(Key::Credential(id.clone()))
+            }
+            (Key::Credential(id), Row::Credential(credential)) => {
+                let Some(origin) = &credential.user else {
+                    return true;
+                };
+                let Some(user) = self.find_user(&origin.member) else {
+                    return false;
+                };
+                let holder = if origin.is_personal_key {
+                    user.key_holder()
+                } else {
+                    user.member()
+                };
+                credential.holder == holder
+                    && origin.issuer.name == user.issuer.name
+                    && !user
+                        .identities
+                        .iter()
+                        .any(|identity| exists(Key::Revoked(identity.clone())))
+                    && credential.console.is_none() == exists(Key::UserCredentialIndex(user.id(), id.clone()))
+                    && origin.is_personal_key
+                        == exists(Key::PersonalKeyIndex(user.organization.clone(), id.clone()))
+            }
+            _ => true,
+        }
+    }
+
+    fn find_user(&self, id: &str) -> Option<&User> {
+        match self.rows.get(&Key::User(id.to_owned())) {
+            Some(Row::User(user)) => Some(user),
+            _ => None,
+        }
+    }
+}

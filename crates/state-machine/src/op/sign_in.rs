@@ -1,0 +1,296 @@
+//! Signs [users](crate::row::user) in and out, and issues their personal keys.
+//!
+//! INVARIANT: a sign-in writes only users and credentials. Sessions, balances and stops belong to
+//! the user's name, which stays the same even if the identity provider reports another one.
+
+use haltgate_audit::{Detail, Entry, Kind};
+
+use crate::apply_context::{ApplyContext, ApplyResult};
+use crate::command::{IssuePersonalKey, SignIn, SignOut};
+use crate::row::issuer::LoginSettings;
+use crate::row::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
+use crate::row::reply::{Issued, Reply};
+use crate::row::user::{LOGIN_TTL, PERSONAL_KEYS_MAX, USERS_MAX, member_identity};
+use crate::row::{
+    CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, ConsoleSession,
+    Credential, Fault, Issuer, IssuerState, Read as _, Record, Requester, Revoked, Subject, User,
+};
+use crate::step::{credential, user};
+
+/// Records a sign-in, and creates its login or console link.
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SignIn) -> ApplyResult {
+    let name = &command.issuer.name;
+    let state = ctx.find::<IssuerState>(name)?;
+    let mut state =
+        state.ok_or_else(|| Refusal::PermissionDenied(AccessError::IssuerDeleted(name.clone())))?;
+    if state.revision != command.issuer.revision {
+        return Err(Refusal::Busy.into());
+    }
+    let issuer = ctx.require::<Issuer>(name)?.row;
+    let exceeds_issuer = || AccessError::ExceedsIssuer(name.clone());
+    let login = issuer
+        .login
+        .as_ref()
+        .ok_or_else(|| Refusal::PermissionDenied(exceeds_issuer()))?;
+    let subject = Subject::id(&issuer.url, &command.subject);
+    let pinned = match ctx.rows.get::<Subject>(&subject)? {
+        Some(pin) => Some(ctx.require::<User>(&pin.user)?.row),
+        None => None,
+    };
+    let new = resolve(ctx, command, login, subject, pinned.as_ref());
+    let can_grant = |role: &String| login.roles.iter().any(|rule| rule.role == *role);
+    if !issuer.permits_organization(&command.organization) || !command.roles.iter().all(can_grant) {
+        return Err(ctx.permission_denied(&new.member(), exceeds_issuer()));
+    }
+    let old = ctx.rows.get::<User>(&new.id())?;
+    if !may_have_name(ctx, command, login, &new, old.as_ref())? {
+        return Err(ctx.permission_denied(&new.member(), AccessError::NameTaken(new.id())));
+    }
+    // Earlier identities count too, so that leaving a group does not lift a revocation.
+    for identity in pinned
+        .iter()
+        .chain(&old)
+        .chain([&new])
+        .flat_map(|user| &user.identities)
+    {
+        if ctx.rows.get::<Revoked>(identity)?.is_some() {
+            return Err(ctx.permission_denied(&new.member(), AccessError::UserRevoked(identity.clone())));
+        }
+    }
+    // The command is retried with the same ID if its reply was lost.
+    if let Some(existing) = ctx.rows.get::<Credential>(&command.id)?
+        && existing.secret == command.secret
+        && existing.holder.name == new.id()
+    {
+        let issued = Issued {
+            id: command.id.clone(),
+            expires_at: existing.expires_at,
+            position: ctx.position(0),
+        };
+        return Ok(Reply::SignedIn(Box::new(old.unwrap_or(new)), issued));
+    }
+    credential::check_unused(ctx, &command.id)?;
+    match &old {
+        Some(old) => update_credentials(ctx, &state, old, &new)?,
+        None if state.users >= USERS_MAX => {
+            return Err(PreconditionError::TooManyUsers(name.clone(), USERS_MAX).into());
+        }
+        None => {
+            state.users = state.users.saturating_add(1);
+            ctx.save(state);
+        }
+    }
+    pin(ctx, pinned, old, &new)?;
+    user::save(ctx, new.clone())?;
+    let issued = create_credential(ctx, command, login, &new)?;
+    Ok(Reply::SignedIn(Box::new(new), issued))
+}
+
+/// Returns the user that results from a sign-in. `pinned` is the result of the subject's last one.
+fn resolve(
+    ctx: &ApplyContext<'_>,
+    command: &SignIn,
+    login: &LoginSettings,
+    subject: String,
+    pinned: Option<&User>,
+) -> User {
+    let explicit = login.names.get(&command.subject);
+    let renamed = pinned.filter(|pinned| explicit.is_none() && pinned.name != command.name);
+    let name = renamed
+        .map(|pinned| &pinned.name)
+        .or(explicit)
+        .unwrap_or(&command.name);
+    let organization = &command.organization;
+    // A renamed user gets no roles, because a certificate with the new name would count as a
+    // second person.
+    let roles = command.roles.iter().filter(|_| renamed.is_none());
+    let roles = roles.map(|role| match role.starts_with("cluster/") {
+        true => format!("{role}/{name}"),
+        false => format!("org/{organization}/{role}/{name}"),
+    });
+    User {
+        organization: organization.clone(),
+        name: name.clone(),
+        issuer: command.issuer.clone(),
+        subject,
+        // The agent's name can contain the user's, and a new agent would escape the old one's stops.
+        agent: renamed.map_or(&command.agent, |pinned| &pinned.agent).clone(),
+        team: command.team.clone(),
+        identities: std::iter::once(member_identity(organization, name))
+            .chain(roles)
+            .collect(),
+        signed_in_at: ctx.now(),
+    }
+}
+
+/// Returns whether the subject may have the name of `new`, which `old` has now.
+fn may_have_name(
+    ctx: &ApplyContext<'_>,
+    command: &SignIn,
+    login: &LoginSettings,
+    new: &User,
+    old: Option<&User>,
+) -> Result<bool, Fault> {
+    if let Some((subject, _)) = login.names.iter().find(|(_, name)| **name == new.name) {
+        return Ok(*subject == command.subject);
+    }
+    let Some(old) = old.filter(|old| old.subject != new.subject) else {
+        return Ok(true);
+    };
+    // After a move to another identity provider, everyone has a new subject.
+    for name in [&old.issuer.name, &new.issuer.name] {
+        if ctx
+            .rows
+            .get::<Issuer>(name)?
+            .is_some_and(|issuer| old.subject.starts_with(&Subject::prefix(&issuer.url)))
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Ends the credentials that must not outlive a sign-in, and moves personal keys to the new team.
+///
+/// INVARIANT: a credential never gets the roles from a sign-in with another subject or issuer.
+fn update_credentials(
+    ctx: &mut ApplyContext<'_>,
+    state: &IssuerState,
+    old: &User,
+    new: &User,
+) -> Result<(), Fault> {
+    let is_replaced = old.subject != new.subject || old.issuer.name != new.issuer.name;
+    let loses_role = old
+        .identities
+        .iter()
+        .any(|identity| !new.identities.contains(identity));
+    user::end_credentials(ctx, &new.id(), |found| {
+        is_replaced
+            || (loses_role && !found.is_personal_key())
+            || found.user.as_ref().is_some_and(|origin| !state.accepts(origin))
+    })?;
+    if old.key_holder() != new.key_holder() {
+        for mut key in user::credentials(ctx, &new.id())?
+            .into_iter()
+            .filter(|found| found.is_personal_key())
+        {
+            key.holder = new.key_holder();
+            ctx.save(key);
+        }
+    }
+    Ok(())
+}
+
+/// Pins the subject to `new`, so that each subject has one user and each user one subject.
+fn pin(ctx: &mut ApplyContext<'_>, pinned: Option<User>, old: Option<User>, new: &User) -> Result<(), Fault> {
+    if let Some(mut previous) = pinned.filter(|pinned| pinned.id() != new.id()) {
+        user::end_credentials(ctx, &previous.id(), |_| true)?;
+        previous.identities = vec![previous.id()];
+        user::save(ctx, previous)?;
+    }
+    if let Some(old) = old.filter(|old| old.subject != new.subject)
+        && ctx
+            .rows
+            .get::<Subject>(&old.subject)?
+            .is_some_and(|pin| pin.user == new.id())
+    {
+        ctx.remove::<Subject>(&old.subject);
+    }
+    ctx.save(Record::new(new.subject.clone(), Subject { user: new.id() }));
+    Ok(())
+}
+
+fn create_credential(
+    ctx: &mut ApplyContext<'_>,
+    command: &SignIn,
+    login: &LoginSettings,
+    user: &User,
+) -> Result<Issued, Fault> {
+    let ttl = if command.for_console {
+        CONSOLE_LINK_TTL
+    } else {
+        LOGIN_TTL
+    };
+    let expires_at = ctx.now().plus(ttl.min(login.sign_in_interval));
+    let credential = Credential {
+        console: command.for_console.then(|| ConsoleSession {
+            revocation_keys: Vec::new(),
+            until: ctx.now().plus(CONSOLE_SESSION_TTL.min(login.sign_in_interval)),
+            is_link: true,
+            proof: None,
+        }),
+        ..user::new_credential(ctx, user, false, command.secret, expires_at)
+    };
+    user::insert_evicting(ctx, &command.id, credential)?;
+    let sequence = ctx.record(Entry {
+        detail: Detail::SignedIn {
+            id: command.id.to_string(),
+            issuer: command.issuer.name.to_string(),
+            subject: command.subject.clone(),
+            identities: user.identities.clone(),
+        },
+        ..entry(ctx, Kind::SignedIn, user)
+    });
+    Ok(Issued {
+        id: command.id.clone(),
+        expires_at,
+        position: ctx.position(sequence),
+    })
+}
+
+/// Issues a personal key. It needs no signature, because an admin has signed the issuer.
+pub(crate) fn issue_key(ctx: &mut ApplyContext<'_>, command: &IssuePersonalKey) -> ApplyResult {
+    let Some(user) = user::of_caller(ctx, &command.by)? else {
+        return Err(ctx.permission_denied(&command.by, AccessError::NotSignedIn));
+    };
+    if !(CREDENTIAL_TTL_MIN..=CREDENTIAL_TTL_MAX).contains(&command.valid_for) {
+        return Err(InvalidError::CredentialTtl.into());
+    }
+    ctx.idempotent(Requester::Identity(user.id()), &command.request, |ctx| {
+        let existing = user::credentials(ctx, &user.id())?;
+        if existing.iter().filter(|found| found.is_personal_key()).count() >= PERSONAL_KEYS_MAX {
+            return Err(PreconditionError::TooManyPersonalKeys(PERSONAL_KEYS_MAX).into());
+        }
+        credential::check_unused(ctx, &command.id)?;
+        let expires_at = ctx.now().plus(command.valid_for);
+        let key = Credential {
+            label: command.label.clone(),
+            ..user::new_credential(ctx, &user, true, command.secret, expires_at)
+        };
+        let sequence = ctx.record(Entry {
+            request_id: command.request.id.to_string(),
+            detail: Detail::PersonalKeyIssued {
+                id: command.id.to_string(),
+                holder: key.holder.name.clone(),
+                expires_at,
+            },
+            ..entry(ctx, Kind::CredentialIssued, &user)
+        });
+        credential::insert_for_user(ctx, &command.id, key)?;
+        Ok(Reply::Issued(Issued {
+            id: command.id.clone(),
+            expires_at,
+            position: ctx.position(sequence),
+        }))
+    })
+}
+
+/// Ends the caller's login or console session. Repeating this command has no effect.
+pub(crate) fn sign_out(ctx: &mut ApplyContext<'_>, command: &SignOut) -> ApplyResult {
+    let Some((user, id)) = user::of_caller(ctx, &command.by)?.zip(command.by.credential.as_ref()) else {
+        return Ok(Reply::Done(ctx.position(0)));
+    };
+    let presented = ctx.require::<Credential>(id)?;
+    credential::remove(ctx, presented)?;
+    let sequence = ctx.record(entry(ctx, Kind::SignedOut, &user));
+    Ok(Reply::Done(ctx.position(sequence)))
+}
+
+fn entry(ctx: &ApplyContext<'_>, kind: Kind, user: &User) -> Entry {
+    Entry {
+        operator_id: user.id(),
+        organization_id: user.organization.to_string(),
+        attribution: user.key_holder().attribution().to_text(),
+        ..ctx.entry(kind)
+    }
+}

@@ -1,0 +1,112 @@
+//! The people who have signed in with an [issuer](crate::row::issuer).
+//!
+//! A user's ID is the *member identity*, `org/ORG/member/NAME`. Budgets and stops belong to the
+//! name, so users are never deleted: another subject could otherwise take the name.
+
+use haltgate_decision::{
+    AgentId, AttributeValue, Attribution, Digest, DurationNs, OrganizationId, Timestamp,
+};
+
+use crate::owner::Owner;
+use crate::principal::{IssuerRef, Principal};
+
+/// The maximum number of users that one issuer can create, which bounds the stored rows.
+pub const USERS_MAX: u32 = 100_000;
+/// The maximum number of logins per user. One command may have to end all of them.
+pub const LOGINS_MAX: usize = 16;
+/// The maximum number of personal keys per user. One command may have to change all of them.
+pub const PERSONAL_KEYS_MAX: usize = 16;
+/// The longest lifetime of a login.
+pub const LOGIN_TTL: DurationNs = DurationNs::from_secs(3600);
+
+haltgate_decision::stored! {
+    /// A person, as of the last sign-in.
+    pub struct User {
+        /// The user's organization.
+        0 organization: OrganizationId,
+        /// The user's name.
+        1 name: AgentId,
+        /// The issuer with which the user signed in.
+        2 issuer: IssuerRef,
+        /// The [ID of the subject](Subject::id) that has this name.
+        3 subject: String,
+        /// The agent of the user's personal keys.
+        4 agent: AgentId,
+        /// The user's team.
+        5 team: Option<AttributeValue>,
+        /// The member identity, followed by one identity for each role.
+        6 identities: Vec<String>,
+        /// The log time of the sign-in, or zero if the cluster has been restored since.
+        7 signed_in_at: Timestamp,
+    }
+
+    /// Pins an account at an identity provider to a user.
+    pub struct Subject {
+        /// The member identity.
+        0 user: String,
+    }
+
+    /// The part of a login, a personal key or a console session that ties it to a [`User`].
+    pub struct UserCredential {
+        /// The member identity.
+        0 member: String,
+        /// The issuer at the time when the credential was created.
+        1 issuer: IssuerRef,
+        /// Whether the credential is a personal key, which has none of the user's roles.
+        2 is_personal_key: bool,
+    }
+}
+
+impl User {
+    /// Returns the member identity.
+    pub fn id(&self) -> String {
+        member_identity(&self.organization, &self.name)
+    }
+
+    /// Returns the holder of the user's logins and console sessions.
+    pub fn member(&self) -> Principal {
+        Principal {
+            organization: Some(self.organization.clone()),
+            ..Principal::cluster_wide(self.id())
+        }
+    }
+
+    /// Returns the holder of the user's personal keys.
+    pub fn key_holder(&self) -> Principal {
+        Principal {
+            attribution: Some(Box::new(Attribution {
+                team: self.team.clone(),
+                // Every name is a valid value.
+                user: AttributeValue::parse(self.name.as_str()).ok(),
+                ..Attribution::default()
+            })),
+            ..Principal::agent(&self.organization, &self.agent)
+        }
+    }
+
+    /// Returns the party that may revoke the user, which is the cluster if any role is cluster-wide.
+    pub(crate) fn owner(&self) -> Owner {
+        let owners = self
+            .identities
+            .iter()
+            .map(|identity| Owner::of_identity(identity));
+        owners.max().unwrap_or_default()
+    }
+}
+
+impl Subject {
+    /// Returns the ID for the `iss` and `sub` claims. They are hashed, because they can be any text.
+    pub fn id(url: &str, subject: &str) -> String {
+        format!("{}{}", Self::prefix(url), Digest::sha256(subject.as_bytes()))
+    }
+
+    /// Returns the start of all IDs with this `iss` claim.
+    pub(crate) fn prefix(url: &str) -> String {
+        format!("{}/", Digest::sha256(url.as_bytes()))
+    }
+}
+
+/// Returns the ID of a [`User`].
+pub fn member_identity(organization: &OrganizationId, name: &AgentId) -> String {
+    format!("org/{organization}/member/{name}")
+}

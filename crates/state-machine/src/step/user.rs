@@ -1,0 +1,133 @@
+//! Stores [users](crate::row::user), and creates and ends their credentials.
+
+use haltgate_decision::{CredentialId, Digest, Timestamp};
+
+use crate::apply_context::ApplyContext;
+use crate::principal::Principal;
+use crate::row::key::user_credential_range;
+use crate::row::user::{LOGINS_MAX, UserCredential};
+use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Read as _, Record, User};
+use crate::step::credential;
+
+/// Returns the user whose login or console credential the caller presented, if it did.
+pub(crate) fn of_caller(ctx: &ApplyContext<'_>, by: &Principal) -> Result<Option<User>, Fault> {
+    ctx.rows
+        .sign_in_of(by)?
+        .map_or(Ok(None), |origin| ctx.rows.get(&origin.member))
+}
+
+/// Returns the users who have an identity. Only a cluster-wide identity can have several.
+pub(crate) fn with_identity(ctx: &ApplyContext<'_>, identity: &str) -> Result<Vec<User>, Fault> {
+    let [first, last] =
+        [String::new(), char::MAX.to_string()].map(|member| Key::UserIndex(identity.to_owned(), member));
+    let mut users = Vec::new();
+    for (key, _) in ctx.scan(&first, &last, usize::MAX)? {
+        if let Key::UserIndex(_, member) = key {
+            users.push(ctx.require::<User>(&member)?.row);
+        }
+    }
+    Ok(users)
+}
+
+/// Saves a user, and updates the index of identities.
+pub(crate) fn save(ctx: &mut ApplyContext<'_>, user: User) -> Result<(), Fault> {
+    let id = user.id();
+    let old = ctx
+        .rows
+        .get::<User>(&id)?
+        .map(|old| old.identities)
+        .unwrap_or_default();
+    if old != user.identities {
+        for identity in old {
+            ctx.delete_key(Key::UserIndex(identity, id.clone()));
+        }
+        for identity in &user.identities {
+            ctx.put_key(Key::UserIndex(identity.clone(), id.clone()));
+        }
+    }
+    ctx.save(Record::new(id, user));
+    Ok(())
+}
+
+/// Returns a user's logins, personal keys, console links and console sessions.
+pub(crate) fn credentials(ctx: &ApplyContext<'_>, member: &str) -> Result<Vec<Record<Credential>>, Fault> {
+    let mut ids = credential::console_sessions(ctx, member)?;
+    let (first, last) = user_credential_range(member);
+    for (key, _) in ctx.scan(&first, &last, usize::MAX)? {
+        if let Key::UserCredentialIndex(_, id) = key {
+            ids.push(id);
+        }
+    }
+    ids.iter().map(|id| ctx.require(id)).collect()
+}
+
+/// Ends the selected credentials of a user permanently.
+pub(crate) fn end_credentials(
+    ctx: &mut ApplyContext<'_>,
+    member: &str,
+    is_selected: impl Fn(&Credential) -> bool,
+) -> Result<(), Fault> {
+    for found in credentials(ctx, member)?
+        .into_iter()
+        .filter(|found| is_selected(&found.row))
+    {
+        match found.is_personal_key() {
+            true => credential::revoke(ctx, found)?,
+            false => credential::remove(ctx, found)?,
+        }
+    }
+    Ok(())
+}
+
+/// Returns a new personal key or login of a user.
+pub(crate) fn new_credential(
+    ctx: &ApplyContext<'_>,
+    user: &User,
+    is_personal_key: bool,
+    secret: Digest,
+    expires_at: Timestamp,
+) -> Credential {
+    Credential {
+        holder: if is_personal_key {
+            user.key_holder()
+        } else {
+            user.member()
+        },
+        secret,
+        issued_by: user.id(),
+        issued_at: ctx.now(),
+        expires_at,
+        console: None,
+        shared_sessions: false,
+        token_access: None,
+        label: None,
+        last_used_at: None,
+        user: Some(Box::new(UserCredential {
+            member: user.id(),
+            issuer: user.issuer.clone(),
+            is_personal_key,
+        })),
+    }
+}
+
+/// Stores a login or a console credential. At the limit, it replaces the oldest of its kind,
+/// because a user who cannot sign in could not end any.
+pub(crate) fn insert_evicting(
+    ctx: &mut ApplyContext<'_>,
+    id: &CredentialId,
+    new: Credential,
+) -> Result<(), Fault> {
+    let mut others = credentials(ctx, &new.holder.name)?;
+    others.retain(|other| !other.is_personal_key() && other.is_login() == new.is_login());
+    let limit = if new.is_login() {
+        LOGINS_MAX
+    } else {
+        CONSOLE_SESSIONS_MAX
+    };
+    if others.len() >= limit
+        && let Some(oldest) = others.into_iter().min_by_key(|other| other.issued_at)
+    {
+        credential::remove(ctx, oldest)?;
+    }
+    credential::insert_for_user(ctx, id, new)
+}

@@ -1,0 +1,5 @@
+//! Tests of issuers, workloads, sign-ins and personal keys.
+
+pub mod fixture;
+mod issuers;
+mod users;

@@ -1,0 +1,326 @@
+//! Tests of users' names, logins and personal keys.
+
+use haltgate_decision::{AttributeValue, Digest, DurationNs, HaltMode, OrganizationId, Verdict};
+use haltgate_state_machine::command::{
+    BudgetAction, ChangeBudget, EndConsole, Engage, IssueCredential, IssueToken, Principal, RevokeCredential,
+    SignIn, SignOut,
+};
+use haltgate_state_machine::query::{self, Page};
+use haltgate_state_machine::row::user::{LOGINS_MAX, PERSONAL_KEYS_MAX};
+use haltgate_state_machine::row::{Credential, Issuer, Key, Read, TokenAccess, bytes};
+use haltgate_state_machine::{Command, Scope};
+
+use super::fixture::{
+    ADA, HOUR, ROOT, World, acting_as, caller, issue_key, issuer, name, new_request, open_console, open_run,
+    set_named, set_revoked, sign_in,
+};
+use crate::sample_budgets;
+
+const OPERATOR: &str = "org/acme/operator/ada";
+
+fn acme() -> OrganizationId {
+    OrganizationId::parse("acme").unwrap()
+}
+
+fn halt_ada(by: Principal) -> Command {
+    Command::Engage(Engage {
+        by,
+        scope: Scope::User(acme(), AttributeValue::parse("ada").unwrap()),
+        reason: "test".into(),
+        incident_id: String::new(),
+        request: new_request(),
+        mode: HaltMode::Halt,
+        ttl: None,
+        two_person: false,
+    })
+}
+
+fn revoke_key(by: &Principal, key: &Principal) -> Command {
+    Command::RevokeCredential(RevokeCredential {
+        by: by.clone(),
+        id: key.credential.clone().unwrap(),
+        reason: "test".into(),
+        request: new_request(),
+    })
+}
+
+fn issue_ordinary_key() -> Command {
+    Command::IssueCredential(IssueCredential {
+        by: caller(ROOT),
+        id: haltgate_decision::CredentialId::parse("ordinary").unwrap(),
+        holder: Principal::agent(&acme(), &name("bot-1")),
+        secret: Digest::sha256(&[]),
+        valid_for: DurationNs::from_secs(3600),
+        request: new_request(),
+        shared_sessions: false,
+        label: None,
+    })
+}
+
+#[test]
+fn name_stays_with_its_subject_until_admins_rebind_it() {
+    let mut settings = issuer(&["operator"]);
+    let mut world = World::with_issuer(&settings);
+    let login = world.login("1", "ada", &["operator"]);
+    let key = world.obtain(issue_key(&login));
+    world.refuses_login("2", "ada", &[], "another account");
+    let renamed = world.login("1", "eve", &["operator"]);
+    assert_eq!(renamed.name, ADA);
+    for identity in [OPERATOR, "org/acme/operator/eve"] {
+        world.refuses(halt_ada(acting_as(&renamed, identity)), "permission denied");
+    }
+    assert!(world.is_valid(&key) && !world.is_valid(&login));
+
+    settings.login.as_mut().unwrap().names = [("2".into(), name("ada")), ("3".into(), name("bob"))].into();
+    world.trust(&settings);
+    world.refuses_login("4", "bob", &[], "another account");
+    let rebound = world.login("2", "other", &["operator"]);
+    world.accepts(halt_ada(acting_as(&rebound, OPERATOR)));
+    assert!(!world.is_valid(&key));
+    assert_eq!(world.login("1", "eve", &[]).name, "org/acme/member/eve");
+}
+
+#[test]
+fn another_provider_gets_a_name_only_after_the_first_is_deleted() {
+    let mut world = World::with_issuer(&issuer(&[]));
+    world.login("1", "ada", &[]);
+    let other = Issuer {
+        url: "https://new.example".into(),
+        ..issuer(&[])
+    };
+    world.accepts(set_named(caller(ROOT), "new", Some(other)));
+    world.refuses_login("1", "ada", &[], "another account");
+    world.accepts(set_named(caller(ROOT), "sso", None));
+    assert_eq!(world.login("1", "ada", &[]).name, ADA);
+}
+
+/// One admin can add an issuer without roles, and choose its keys.
+#[test]
+fn login_does_not_gain_the_roles_of_another_issuer() {
+    let mut world = World::with_issuer(&issuer(&["operator"]));
+    let real = sign_in(&world.rows, "1", "ada", &["operator"]);
+    let other = Issuer {
+        audience: "other".into(),
+        ..issuer(&[])
+    };
+    world.accepts(set_named(caller(ROOT), "forged", Some(other)));
+    let forged = world.login("1", "ada", &[]);
+    world.accepts(Command::SignIn(real));
+    world.refuses(halt_ada(acting_as(&forged, OPERATOR)), "was revoked");
+}
+
+#[test]
+fn credentials_stay_within_their_purpose() {
+    let mut world = World::with_issuer(&issuer(&["operator"]));
+    let foreign = SignIn {
+        organization: OrganizationId::parse("globex").unwrap(),
+        ..sign_in(&world.rows, "1", "ada", &[])
+    };
+    let login = world.login("1", "ada", &["operator"]);
+    let key = world.obtain(issue_key(&login));
+    let link = world.obtain(open_console(&login));
+    let token = IssueToken {
+        by: acting_as(&login, OPERATOR),
+        id: haltgate_decision::CredentialId::parse("token").unwrap(),
+        secret: Digest::sha256(&[]),
+        name: name("token"),
+        role: "operator".into(),
+        organization: None,
+        access: TokenAccess::Standard,
+        valid_for: DurationNs::from_secs(3600),
+        request: new_request(),
+    };
+    for command in [
+        Command::SignIn(foreign),
+        Command::IssueToken(token),
+        halt_ada(login.clone()),
+        halt_ada(acting_as(&key, OPERATOR)),
+        issue_key(&key),
+        issue_key(&link),
+        issue_key(&caller(ADA)),
+        open_run(&Principal {
+            credential: login.credential.clone(),
+            ..key.clone()
+        }),
+    ] {
+        world.refuses(command, "permission denied");
+    }
+    let console = world.obtain(open_console(&link));
+    world.accepts(issue_key(&console));
+    world.refuses(open_console(&console), "permission denied");
+    world.accepts(Command::EndConsole(EndConsole {
+        by: caller(ROOT),
+        user: caller(OPERATOR),
+        only: None,
+        reason: "test".into(),
+    }));
+    assert!(!world.is_valid(&console));
+    for _ in 0..2 {
+        world.accepts(Command::SignOut(SignOut { by: login.clone() }));
+    }
+    assert!(world.is_valid(&key) && !world.is_valid(&login));
+}
+
+#[test]
+fn personal_keys_have_a_quota_for_each_user() {
+    let mut world = World::with_issuer(&issuer(&[]));
+    let login = world.login("1", "ada", &[]);
+    let keys = [(); PERSONAL_KEYS_MAX].map(|()| world.obtain(issue_key(&login)));
+    let login = world.login("1", "ada", &[]);
+    world.refuses(issue_key(&login), "limit of 16");
+    assert!(
+        !world
+            .rows
+            .keys()
+            .any(|key| matches!(key, Key::CredentialIndex(..)))
+    );
+    let bob = world.login("2", "bob", &[]);
+    world.accepts(issue_key(&bob));
+    let ordinary = world.obtain(issue_ordinary_key());
+    for other in [&keys[0], &ordinary, &login] {
+        world.refuses(revoke_key(&bob, other), "not found");
+    }
+    for (by, key) in [login.clone(), caller("org/acme/operator/olga")]
+        .iter()
+        .zip(&keys)
+    {
+        world.accepts(revoke_key(by, key));
+        assert!(!world.is_valid(key));
+        world.accepts(issue_key(&login));
+    }
+    let list = |after| query::credentials(&world.rows, &caller(OPERATOR), Page { limit: 5, after }).unwrap();
+    let pages = std::iter::successors(Some(list(None)), |page| {
+        page.next.clone().map(|next| list(Some(next)))
+    });
+    assert_eq!(Vec::from_iter(pages.map(|page| page.items.len())), [5, 5, 5, 3]);
+}
+
+#[test]
+fn new_login_replaces_the_oldest_and_a_retry_replaces_none() {
+    let mut world = World::with_issuer(&issuer(&[]));
+    let logins = [(); LOGINS_MAX].map(|()| {
+        world.now += 1;
+        world.login("1", "ada", &[])
+    });
+    let command = Command::SignIn(sign_in(&world.rows, "1", "ada", &[]));
+    assert_eq!(world.obtain(command.clone()), world.obtain(command));
+    assert!(!world.is_valid(&logins[0]) && world.is_valid(&logins[1]));
+    world.now += HOUR;
+    world.accepts(Command::FireTimers);
+    assert!(!world.rows.keys().any(|key| matches!(key, Key::Credential(_))));
+}
+
+#[test]
+fn personal_key_works_only_within_the_sign_in_interval() {
+    let mut world = World::with_issuer(&issuer(&[]));
+    let login = world.login("1", "ada", &[]);
+    let key = world.obtain(issue_key(&login));
+    world.now += 72 * HOUR - 1;
+    assert_eq!(world.call_as(&key).verdict, Verdict::Allow);
+    let child = world.delegate_as(&key);
+    world.now += 1;
+    world.refuses(open_run(&key), "has expired");
+    assert!(!world.is_valid(&key) && !world.is_valid(&child));
+    world.login("1", "ada", &[]);
+    assert_eq!(world.call_as(&key).verdict, Verdict::Allow);
+}
+
+#[test]
+fn personal_key_follows_the_team() {
+    let mut world = World::with_issuer(&issuer(&[]));
+    let login = world.login("1", "ada", &[]);
+    let mut key = world.obtain(issue_key(&login));
+    let team = AttributeValue::parse("web").ok();
+    world.accepts(Command::SignIn(SignIn {
+        team: team.clone(),
+        ..sign_in(&world.rows, "1", "ada", &[])
+    }));
+    world.refuses(open_run(&key), "retry");
+    key.attribution.as_mut().unwrap().team = team;
+    world.accepts(open_run(&key));
+}
+
+#[test]
+fn revoking_any_identity_ends_all_credentials_of_the_user() {
+    let roles = ["operator", "cluster/admin"];
+    for identity in [ADA, OPERATOR, "cluster/admin/ada"] {
+        let mut world = World::with_issuer(&issuer(&roles));
+        let (login, bob) = (world.login("1", "ada", &roles), world.login("2", "bob", &[]));
+        let key = world.obtain(issue_key(&login));
+        let link = world.obtain(Command::SignIn(SignIn {
+            for_console: true,
+            ..sign_in(&world.rows, "1", "ada", &roles)
+        }));
+        let console = world.obtain(open_console(&link));
+        world.call_as(&key);
+        let child = world.delegate_as(&key);
+        let admin = acting_as(&login, "cluster/admin/ada");
+        assert!(world.needs_second_admin(set_named(admin.clone(), "sso", Some(issuer(&["admin"])))));
+        world.refuses(set_revoked(admin, identity, true), "your own identity");
+        world.refuses(
+            set_revoked(caller("org/acme/admin/ann"), identity, true),
+            "permission denied",
+        );
+        let all = [&login, &key, &console, &child];
+        assert_eq!(all.map(|by| world.is_valid(by)), [true; 4]);
+
+        world.accepts(set_revoked(caller(ROOT), identity, true));
+        assert_eq!(all.map(|by| world.is_valid(by)), [false; 4]);
+        assert!(world.is_valid(&bob) && query::issuer_proposals(&world.rows).unwrap().is_empty());
+        world.refuses_login("1", "renamed", &[], "was revoked");
+        world.accepts(set_revoked(caller(ROOT), identity, false));
+        world.login("1", "ada", &roles);
+        assert_eq!(all.map(|by| world.is_valid(by)), [false; 4]);
+        world.accepts(set_revoked(caller("org/acme/admin/ann"), &bob.name, true));
+        assert!(!world.is_valid(&bob));
+    }
+}
+
+#[test]
+fn signing_in_again_resets_no_budget_halt_or_breaker() {
+    let budget = Command::ChangeBudget(ChangeBudget {
+        by: caller(ROOT),
+        target: "org/acme/budget/users".parse().unwrap(),
+        action: BudgetAction::Set(sample_budgets::settings("1/day each=user").into()),
+        request: new_request(),
+        justification: "test".into(),
+    });
+    for stop in [Some(budget), Some(halt_ada(caller(ROOT))), None] {
+        let mut world = World::with_issuer(&issuer(&[]));
+        let login = world.login("1", "ada", &[]);
+        let key = world.obtain(issue_key(&login));
+        world.accepts(open_run(&key));
+        match stop {
+            Some(stop) => {
+                world.accepts(stop);
+                world.call_as(&key);
+            }
+            None => assert!((0..50).any(|_| world.call_as(&key).verdict == Verdict::Deny && world.tripped())),
+        }
+        let denied = world.call_as(&key);
+        assert_eq!(denied.verdict, Verdict::Deny);
+        world.accepts(revoke_key(&login, &key));
+        world.accepts(Command::SignOut(SignOut { by: login }));
+        let renamed = SignIn {
+            agent: name("eve"),
+            ..sign_in(&world.rows, "1", "eve", &[])
+        };
+        let login = world.obtain(Command::SignIn(renamed));
+        let key = world.obtain(issue_key(&login));
+        assert_eq!(world.call_as(&key).reason, denied.reason);
+        let bob = world.login("2", "bob", &[]);
+        let key = world.obtain(issue_key(&bob));
+        assert_eq!(world.call_as(&key).verdict, Verdict::Allow);
+    }
+}
+
+#[test]
+fn ordinary_key_stores_no_fields_for_issuers() {
+    let mut world = World::with_issuer(&issuer(&[]));
+    let by = world.obtain(issue_ordinary_key());
+    let key = Read::get::<Credential>(&world.rows, by.credential.as_ref().unwrap())
+        .unwrap()
+        .unwrap();
+    let fields = [bytes(&by), bytes(&key)].map(|bytes| minicbor::Decoder::new(&bytes).array().unwrap());
+    assert_eq!(fields, [Some(4), Some(7)]);
+}

@@ -1,0 +1,66 @@
+"""An API key or a JWT, which can come from a file that another process replaces."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import os
+import re
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+# A node's clock may be this many seconds ahead of the client's.
+_CLOCK_SKEW = 60
+
+
+class ApiKey:
+    def __init__(self, text: str | None, file: str | os.PathLike[str] | None) -> None:
+        if text and file:
+            raise ValueError("pass either api_key or api_key_file, but not both")
+        self._text = _read(Path(file)) if file else _validate(text or "", "api_key")
+        # A pipe can be read only once.
+        self._file = Path(file).absolute() if file and os.path.isfile(file) else None
+
+    def current(self) -> str:
+        """Returns the key to send. While its file is missing or empty, that is the last one."""
+        if self._file:
+            with suppress(OSError, ValueError):
+                self._text = _read(self._file)
+        return self._text
+
+    def is_outdated(self, rejected: str) -> bool:
+        """Returns whether a rejected key has been replaced, or is due to be."""
+        if not self._file:
+            return False
+        expiry = _claim(rejected, "exp")
+        is_due = isinstance(expiry, int | float) and expiry < time.time() + _CLOCK_SKEW
+        return is_due or rejected != self.current()
+
+    def fleet_digest(self) -> str:
+        # Each pod has its own token. Other tenants could guess the account's name, but not its UID.
+        account = _claim(self._text, "kubernetes.io", "serviceaccount", "uid")
+        return hashlib.sha256(str(account or self._text).encode()).hexdigest()
+
+
+def _read(file: Path) -> str:
+    return _validate(file.read_text("latin-1").strip(), f"API key in {file}")
+
+
+def _validate(text: str, name: str) -> str:
+    if not re.fullmatch(r"[!-~]+", text):
+        raise ValueError(f"invalid {name}: expected printable ASCII characters without spaces")
+    return text
+
+
+def _claim(token: str, *path: str) -> Any:
+    """Returns an unverified claim of a JWT, or `None`."""
+    try:
+        value = json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))
+        for name in path:
+            value = value[name]
+    except (LookupError, TypeError, ValueError):
+        return None
+    return value

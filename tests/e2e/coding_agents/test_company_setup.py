@@ -1,0 +1,168 @@
+"""Tests `setup`, `run` and `hook` for a user who has signed in."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+from support.coding_agents import AGENTS, Agent
+from support.developer import Developer, company_proxy
+from support.issuer import IssuerCluster, MockIssuer
+from support.local_user import REPLY, python
+from support.model_server import ModelRequest, ModelServer, Reply
+from support.paths import BINARY
+from support.polling import until
+from support.proxy_process import PROVIDER_KEY
+
+
+@pytest.fixture(scope="module")
+def model() -> Iterator[ModelServer]:
+    with ModelServer() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def company(model: ModelServer) -> Iterator[IssuerCluster]:
+    with (
+        MockIssuer() as issuer,
+        IssuerCluster(issuer) as cluster,
+        company_proxy(cluster.url, cluster.directory, model.url) as proxy,
+    ):
+        cluster.set_issuer("company", issuer.login_settings(proxy_url=proxy.url))
+        cluster.set_budget("org/acme", "1000")
+        cluster.put_guard('extends = ["solo"]\nworkspace = ["."]')
+        yield cluster
+
+
+@pytest.fixture
+def developer(company: IssuerCluster, tmp_path: Path) -> Iterator[Developer]:
+    """Provides a new user who has signed in, and who is also an operator."""
+    company.issuer.current_user = name = uuid.uuid4().hex
+    company.issuer.add_user(name, groups=["operators"])
+    developer = Developer(tmp_path)
+    developer.sign_in(company.url, company.ca, lambda link: urlopen(link).close())
+    yield developer
+    developer.run(BINARY, "local-node", "stop")
+    shutil.rmtree(tmp_path, ignore_errors=True)
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.parametrize(
+    ("name", "path", "text"),
+    [
+        (
+            "claude-code",
+            ".claude/settings.json",
+            '{\n  "model": "first",\n  "apiKeyHelper": "mine"\n}\n',
+        ),
+        ("codex", ".codex/config.toml", 'model = "first"\nmodel_provider = "mine" # A comment\n'),
+    ],
+    ids=["claude-code", "codex"],
+)
+def test_undo_restores_the_replaced_settings(
+    developer: Developer, name: str, path: str, text: str, is_edited: bool
+) -> None:
+    file = developer.home / path
+    file.parent.mkdir()
+    file.write_text(text)
+    developer.haltgate("setup", name)
+    assert '"mine"' not in file.read_text()
+    assert developer.json("setup", name)["changes"] == []
+    if is_edited:
+        file.write_text(file.read_text().replace('"first"', '"second"'))
+    developer.haltgate("logout")
+    developer.haltgate("setup", name, "--undo")
+    assert file.read_text() == (text.replace("first", "second") if is_edited else text)
+
+
+def test_agent_has_no_role_and_is_blocked_after_logout(
+    developer: Developer, company: IssuerCluster
+) -> None:
+    developer.haltgate("setup", "claude-code")
+    file = developer.home / ".claude/settings.json"
+    settings = json.loads(file.read_text())
+    key = developer.run("sh", "-c", settings["apiKeyHelper"]).stdout.strip()
+    assert company.call(key).status == 200
+    assert company.request("/v1/admin/halts", token=key).status in (401, 403)
+
+    hook = settings["hooks"]["PreToolUse"][0]["hooks"][0]["command"]
+    call = {"tool_name": "Bash", "tool_input": {"command": "pwd"}, "cwd": str(developer.project)}
+    event = json.dumps({"hook_event_name": "PreToolUse", "session_id": "one", **call})
+    with_other_cluster = f"HALTGATE_URL=https://127.0.0.1:1 HALTGATE_API_KEY=hg_other {hook}"
+    assert developer.run("sh", "-c", with_other_cluster, stdin=event).returncode == 0
+    developer.haltgate("logout")
+    blocked = developer.run("sh", "-c", hook, stdin=event)
+    assert blocked.returncode == 2
+    assert "haltgate login" in blocked.stderr
+    assert "haltgate login" in developer.run(BINARY, "setup", "claude-code").stderr
+
+    developer.haltgate("setup", "claude-code", "--local")
+    assert list(json.loads(file.read_text())) == ["hooks"]
+    assert "--login" not in file.read_text()
+
+
+def test_run_keeps_its_budget_at_the_central_proxy(
+    developer: Developer, model: ModelServer
+) -> None:
+    model.script = REPLY
+    program = python("print(os.environ['OPENAI_API_KEY'], ask()[0], ask()[0] == 200)")
+    result = developer.run(BINARY, "run", "--budget=0.0135", "--", *program)
+    assert result.stdout == "provided-by-haltgate 200 False\n", result.stderr
+    assert PROVIDER_KEY in model.requests[-1].headers["authorization"]
+    assert "hg_login" not in developer.haltgate("run", "--", "env")
+    assert "OPENAI_API_KEY" not in developer.haltgate("run", "--local", "--", "env")
+
+
+def test_managed_files_have_nothing_personal(developer: Developer, company: IssuerCluster) -> None:
+    for agent in AGENTS:
+        text = developer.haltgate("setup", agent.name, "--managed")
+        assert company.url in text
+        assert "hg_" not in text
+        assert str(developer.home) not in text
+
+
+@pytest.mark.suite("coding-agents")
+@pytest.mark.parametrize("agent", AGENTS, ids=lambda agent: agent.name)
+@pytest.mark.parametrize("commands", ["setup", "run", "setup+run", "managed"])
+def test_real_agent_uses_one_session_without_a_provider_key(
+    developer: Developer, model: ModelServer, agent: Agent, commands: str
+) -> None:
+    calls = [agent.shell("touch allowed"), agent.shell("touch denied; haltgate whoami")]
+
+    def script(request: ModelRequest) -> Reply | str:
+        return Reply(tool_calls=[calls.pop(0)]) if request.tools and calls else "Done."
+
+    model.script = script
+    developer.env["CODEX_CA_CERTIFICATE"] = company.ca
+    command = [*agent.command, "Do the task."]
+    if "run" in commands:
+        command = [BINARY, "run", "--", *command]
+    elif agent.name not in ("claude-code", "codex"):
+        # With this option, only the installed hooks can deny a call.
+        command = [BINARY, "run", "--no-tool-checks", "--", *command]
+    if "setup" in commands:
+        developer.haltgate("setup", agent.name)
+    if commands == "managed":
+        command = [*with_managed_files(developer, agent), *command]
+
+    result = developer.run(*command)
+    assert "Done." in result.stdout, result
+    assert (developer.project / "allowed").exists()
+    assert not (developer.project / "denied").exists()
+    assert len(until(lambda: developer.json("whoami")["runs"])) == 1
+
+
+def with_managed_files(developer: Developer, agent: Agent) -> list[str]:
+    """Returns a command prefix that provides a private `/etc` with the agent's managed files."""
+    developer.run("cp", "-a", "/etc", str(developer.home))
+    for file in developer.json("setup", agent.name, "--managed")["files"]:
+        path = developer.home / file["path"].lstrip("/")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(file["text"])
+    script = 'mount --bind "$HOME/etc" /etc && exec "$@"'
+    return ["unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh"]

@@ -1,0 +1,1 @@
+"""Tests of workloads and people that authenticate with a trusted issuer."""

@@ -1,0 +1,169 @@
+"""Tests how a node checks JWTs and OAuth grants, and how it treats their issuer."""
+
+import json
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from time import monotonic, time
+from typing import Any
+from urllib.request import urlopen
+
+import pytest
+from support.cluster import HttpResponse
+from support.issuer import AUDIENCE, CLIENT_ID, DEVICE_GRANT, IssuerCluster, MockIssuer
+from support.polling import until
+
+TOKEN_PATH = "/v1/oauth/token"
+
+
+@pytest.fixture
+def issuer() -> Iterator[MockIssuer]:
+    with MockIssuer() as issuer:
+        issuer.add_user("ada")
+        yield issuer
+
+
+@pytest.fixture
+def cluster(issuer: MockIssuer) -> Iterator[IssuerCluster]:
+    with IssuerCluster(issuer) as cluster:
+        cluster.set_issuer("pods", issuer.workload_settings())
+        cluster.set_issuer("company", issuer.login_settings())
+        yield cluster
+
+
+def exchange(cluster: IssuerCluster, token: str) -> HttpResponse:
+    grant = "urn:ietf:params:oauth:grant-type:jwt-bearer"
+    return cluster.request(TOKEN_PATH, {"grant_type": grant, "assertion": token})
+
+
+def refresh(cluster: IssuerCluster, previous: Any) -> HttpResponse:
+    fields = {"grant_type": "refresh_token", "refresh_token": previous["refresh_token"]}
+    return cluster.request(TOKEN_PATH, fields)
+
+
+def test_bad_token_gets_401_and_creates_nothing(issuer: MockIssuer, cluster: IssuerCluster) -> None:
+    mint, good = issuer.pod_token, issuer.pod_token()
+    assert exchange(cluster, good).body["access_token"] == good
+    forged = mint("search").rpartition(".")[0] + "." + good.rpartition(".")[2]
+    cases = [
+        (mint(iss=f"{issuer.url}/"), "issuer is not trusted"),
+        (mint(aud="other"), "audience is wrong"),
+        (mint(aud=None), "audience is wrong"),
+        (mint(aud=[AUDIENCE, CLIENT_ID]), "ID token cannot be used"),
+        (forged, "signature is invalid"),
+        (good.rpartition(".")[0] + ".", "signature is invalid"),
+        *[(mint(header={"alg": name}), "algorithm is not") for name in ["none", "HS256", "ES256"]],
+        (mint(header={"kid": "other"}), "signing key is not among"),
+        (mint(header={"crit": ["b64"]}), "malformed"),
+        (mint(ttl=-1), "has expired"),
+        (mint(nbf=time() + 900), "not valid yet"),
+        (mint(iat=time() + 900), "not valid yet"),
+        (mint(exp=None), "malformed"),
+        (mint(exp=1e300), "malformed"),
+        (mint(sub=None), "malformed"),
+        (f"{good}.x", "malformed"),
+        (mint("unlisted"), "which is not permitted"),
+        (issuer.token(), "did not send the claim"),
+    ]
+    before = cluster.call(good).body["audit_sequence"]
+    for token, reason in cases:
+        for response in [cluster.call(token, session_key="new"), exchange(cluster, token)]:
+            assert response.status == 401 and reason in json.dumps(response.body), (
+                reason,
+                response,
+            )
+    assert int(cluster.call(good).body["audit_sequence"]) == int(before) + 1
+    until(lambda: all(reason in cluster.log.read_text() for _, reason in cases))
+    parts = {part for token, _ in cases for part in token.split(".") if len(part) > 1}
+    assert not [part for part in parts if part in cluster.log.read_text()]
+
+
+def test_cached_token_expires_and_follows_its_issuer(
+    issuer: MockIssuer, cluster: IssuerCluster
+) -> None:
+    short = until(lambda: exchange(cluster, issuer.pod_token(ttl=2)).body.get("access_token"))
+    until(lambda: exchange(cluster, short).status == 401)
+    tokens = [issuer.pod_token("payments"), issuer.pod_token("search")]
+    assert [cluster.call(token).status for token in tokens] == [200, 200]
+    narrower = issuer.workload_settings(require={"kubernetes.io.namespace": ["search"]})
+    cluster.set_issuer("pods", narrower)
+    assert [cluster.call(token).status for token in tokens] == [401, 200]
+    cluster.cli("access", "identity", "revoke", "org/acme/agent/search.bot", "--reason=test")
+    assert cluster.call(tokens[1]).status == exchange(cluster, tokens[1]).status == 401
+
+
+def test_key_rotation_ends_cached_tokens(issuer: MockIssuer, cluster: IssuerCluster) -> None:
+    old = issuer.pod_token()
+    assert cluster.call(old).status == 200
+    issuer.rotate_key()
+    assert cluster.call(issuer.pod_token()).status == 200
+    assert cluster.call(old).status == 401
+
+
+def test_outage_affects_only_unknown_keys(issuer: MockIssuer, cluster: IssuerCluster) -> None:
+    assert cluster.call(issuer.pod_token()).status == 200
+    issuer.is_down = True
+    assert cluster.call(issuer.pod_token(header={"kid": "new"})).status == 503
+    cluster.set_issuer("pods", issuer.workload_settings(team="changed"))
+    assert cluster.call(issuer.pod_token()).status == 200
+
+
+def test_flood_neither_reaches_the_issuer_nor_throttles_new_tokens(
+    issuer: MockIssuer, cluster: IssuerCluster
+) -> None:
+    def send(number: int) -> list[int]:
+        options: list[Any] = [{"header": {"kid": str(number)}}, {"iss": "other"}, {}]
+        return [exchange(cluster, issuer.pod_token(**each)).status for each in options]
+
+    started = monotonic()
+    with ThreadPoolExecutor(8) as pool:
+        assert list(pool.map(send, range(80))) == [[401, 401, 200]] * 80
+    # Each of the two issuers has a first fetch, and unknown keys add one in 10 seconds.
+    assert issuer.requests["/keys"] <= 3 + (monotonic() - started) / 10
+
+
+def test_unlisted_private_address_is_not_contacted(cluster: IssuerCluster) -> None:
+    with MockIssuer() as unlisted:
+        cluster.set_issuer("unlisted", unlisted.workload_settings())
+        response = cluster.call(unlisted.pod_token())
+        assert response.status == 503 and "[[issuer_connections]]" in response.body["detail"]
+        assert not unlisted.requests
+
+
+def test_bad_grant_gives_no_token(cluster: IssuerCluster) -> None:
+    cases: list[Any] = [
+        ({"nonce": "other"}, 401, "invalid_grant"),
+        ({"nonce": ""}, 400, "invalid_request"),
+        ({"code_verifier": "other"}, 400, "invalid_grant"),
+        ({"redirect_uri": "http://127.0.0.1:1@evil.example/callback"}, 400, "invalid_request"),
+        ({"issuer": "pods"}, 400, "invalid_request"),
+        ({"grant_type": "password"}, 400, "unsupported_grant_type"),
+    ]
+    for changes, status, error in cases:
+        response = cluster.try_sign_in("ada", **changes)
+        assert (response.status, response.body["error"]) == (status, error), changes
+        assert set(response.body) == {"error", "error_description"}
+
+
+@pytest.mark.parametrize("with_id_token", [True, False])
+def test_refresh_follows_the_issuer_and_survives_failures(
+    issuer: MockIssuer, cluster: IssuerCluster, with_id_token: bool
+) -> None:
+    issuer.refresh_returns_id_token = with_id_token
+    device = cluster.request("/v1/oauth/device", {}).body
+    poll = {"grant_type": DEVICE_GRANT, "device_code": device["device_code"]}
+    assert cluster.request(TOKEN_PATH, poll).body["error"] == "authorization_pending"
+    urlopen(device["verification_uri_complete"]).close()
+    login = cluster.request(TOKEN_PATH, poll).body
+    assert login["identities"] == ["org/acme/member/ada"]
+
+    issuer.is_down = True
+    assert refresh(cluster, login).status == 503
+    issuer.is_down = False
+    issuer.add_user("ada", team=None)
+    refused = refresh(cluster, login)
+    assert refused.status == 401
+    issuer.add_user("ada", groups=["operators"])
+    login = refresh(cluster, refused.body).body
+    assert "org/acme/operator/ada" in login["identities"]
+    issuer.remove_user("ada")
+    assert refresh(cluster, login).body["error"] == "invalid_grant"
