@@ -124,6 +124,7 @@ extraEnv: []
 extraEnvFrom: []
 
 # The service account of the nodes and the backup Job. It needs no Kubernetes permissions.
+# Do not give it any, because the nodes mount its token if workloadIdentity lists a namespace.
 serviceAccount:
   create: true
   name: ""

@@ -116,7 +116,7 @@ class DevNode(DisposableNode, ClusterAdmin):
     def __init__(self, settings: str = "") -> None:
         directory = Path(tempfile.mkdtemp(prefix="haltgate-"))
         if settings:
-            LocalCluster(directory, settings, nodes=1)
+            LocalCluster(directory, f"[cluster]\nbootstrap = true\n{settings}", nodes=1)
         super().__init__(BINARY, directory)
         self.endpoints = self.info["grpc"]
         self.tls = ssl.create_default_context(cafile=self.ca)

@@ -54,6 +54,9 @@ class Developer:
         assert result.returncode == 0, result.stderr
         return result.stdout
 
+    def runs_with_calls(self) -> int:
+        return sum(run["calls"] > 0 for run in self.json("whoami")["runs"])
+
     def json(self, *arguments: str) -> Any:
         return json.loads(self.haltgate(*arguments, "--output=json"))
 
@@ -63,7 +66,7 @@ def company_proxy(url: str, directory: Path, upstream: str) -> ProxyProcess:
     options = [f"--dir={directory}", "--name=llm", "--host=127.0.0.1", "--force"]
     subprocess.check_output([BINARY, "access", "pki", "issue", "org/acme/proxy/llm", *options])
     cert, key = f"{directory}/llm.crt", f"{directory}/llm.key"
-    settings = f'check_tool_calls = false\ntls = {{ cert = "{cert}", key = "{key}" }}\n'
+    settings = f'trust_hooks = true\ntls = {{ cert = "{cert}", key = "{key}" }}\n'
     return ProxyProcess(
         url,
         directory / "ca.crt",

@@ -69,6 +69,8 @@ def to_toml(value: Any) -> str:
 class MockIssuer(ThreadingHTTPServer):
     """An issuer on a loopback port. Each code and each refresh token works once."""
 
+    request_queue_size = 128
+
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"

@@ -266,7 +266,9 @@ class ModelServer:
         if path.endswith(":countTokens"):
             return 200, {"totalTokens": request.size // 4}
         if request.method == "GET" and path.endswith("/models"):
-            return 200, {"object": "list", "data": [], "models": [], "has_more": False}
+            # Codex would mistake Gemini's field for an empty catalog.
+            gemini: dict[str, Any] = {} if "client_version=" in request.path else {"models": []}
+            return 200, {"object": "list", "data": [], **gemini, "has_more": False}
         if path.endswith(("/moderations", "/files", "/batches")):
             return 200, {"id": f"object-{len(self._recorded)}"}
         return 404, error_body(request, 404, f"the scripted server does not serve {path}")

@@ -51,7 +51,7 @@ spec:
             {{- include "haltgate.releaseArgs" . | nindent 12 }}
             - --replicas={{ .Values.replicas }}
             {{- with .Values.workloadIdentity }}
-            {{- range .namespaces }}
+            {{- range .namespaces | default list | uniq | sortAlpha }}
             - --workload-namespace={{ . }}
             {{- end }}
             - --workload-organization={{ .organization }}

@@ -109,6 +109,11 @@ fn run(arguments: &[OsString]) -> ExitCode {
 
 /// Prints a usage error, or the help or version text, which clap also returns as an error.
 fn report_usage(mut error: clap::Error, arguments: &[OsString]) -> ExitCode {
+    if error.kind() == ErrorKind::MissingRequiredArgument && arguments.iter().skip(1).eq(["whoami"]) {
+        let error = CliError::usage("you are not signed in").with_hint("run `haltgate login URL`");
+        output::error(&error);
+        return error.exit_code();
+    }
     let hint = suggestion::hint(&error, arguments);
     if hint.is_some() {
         for kind in [

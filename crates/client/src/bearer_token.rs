@@ -52,7 +52,10 @@ impl TokenFile {
         let (token, read_at) = &mut *self.cached.lock();
         if read_at.elapsed() >= age {
             *read_at = Instant::now();
-            if let Ok(new) = read_token(&self.path) {
+            // Reading a pipe again could block forever.
+            if self.path.is_file()
+                && let Ok(new) = read_token(&self.path)
+            {
                 *token = new;
             }
         }

@@ -59,9 +59,10 @@ impl Upstreams {
     /// Returns a placeholder for each missing key whose requests go to the central proxy at
     /// `central_url`, which has the real keys. A key in a `.env` file is not overridden.
     pub fn add_placeholder_keys(&mut self, central_url: &str, dir: &Path) -> Vec<(&'static str, String)> {
+        let prefix = format!("{}/", central_url.trim_end_matches('/'));
         for (family, name) in KEY_VARIABLES {
             let url = base_url(family, &variable);
-            let is_relayed = url == Upstream::default_url(family) || url.starts_with(central_url);
+            let is_relayed = url == Upstream::default_url(family) || format!("{url}/").starts_with(&prefix);
             if is_relayed && !self.has_key(name) && find_in_env_file(name, dir).is_none() {
                 self.placeholders.push(name);
             }

@@ -3,6 +3,7 @@
 //! | Module | What it does |
 //! |---|---|
 //! | [`hook`] | Checks a tool call, or reports its outcome |
+//! | [`key_helper`] | Provides the credential for a signed-in user's model calls |
 //! | [`run`] | Runs a command behind the model proxy, with hooks if it is a coding agent |
 //! | [`setup`] | Adds hooks to an agent's settings, or removes them |
 //! | [`doctor`] | Finds the problems of the installed hooks |
@@ -23,6 +24,7 @@ mod base_urls;
 pub mod doctor;
 pub mod hook;
 mod installed_hooks;
+pub mod key_helper;
 mod machine;
 mod mcp_servers;
 pub mod run;

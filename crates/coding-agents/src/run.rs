@@ -107,6 +107,10 @@ pub async fn run(options: Options) -> Result<(), RunError> {
         true => AgentConnection::connect(None, None).await?,
         false => AgentConnection::open_for_run().await?,
     };
+    let login_url = connection.login()?.map(|login| login.url);
+    if let Some(url) = &login_url {
+        output::note(&format!("using your login for {url}"));
+    }
     let (client, is_local) = (connection.client.clone(), connection.is_local());
     let dir = std::env::current_dir().unwrap_or_default();
     let registration = sp::RegisterRequest {
@@ -157,7 +161,7 @@ pub async fn run(options: Options) -> Result<(), RunError> {
             .map(|record| single_evaluation::delegation(record, dir.clone())),
         intercepts: options.intercepts,
         fixed_prices: options.fixed_prices,
-        relay,
+        relay: relay.map(|relay| single_evaluation::with_hook_claims(relay, record.as_ref())),
     };
     let proxy = Proxy::bind(config, client.clone(), Some(single_run)).await;
     let proxy = proxy.map_err(RunError::Proxy)?;
@@ -210,7 +214,14 @@ pub async fn run(options: Options) -> Result<(), RunError> {
         Ok(status) => {
             let totals = with_hook_denials(totals.get(), announcements);
             warnings.about_connections(&totals);
-            summary::print(&totals, session_spend, budget, &session.session_id, is_local);
+            summary::print(
+                &totals,
+                session_spend,
+                budget,
+                &session.session_id,
+                is_local,
+                login_url.is_some(),
+            );
             match status {
                 None => Err(RunError::EndedAtBudget),
                 Some(status) if status.signal().is_none() && budget_stop::has_stopped_work(&totals) => {

@@ -22,7 +22,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use haltgate_client::remote::AGENT_RPC_TIMEOUT;
-use haltgate_client::request_id;
+use haltgate_client::{Client, request_id};
 use haltgate_decision::Digest;
 use haltgate_local_node::agent_connection::{AgentConnection, Cluster, ConnectionOptions};
 use haltgate_local_node::files::{AtomicFile, create_private_dir};
@@ -279,7 +279,7 @@ impl Target {
             match (Cluster::configured(&self.options.connection)?, previous_login) {
                 (Some(cluster), _) => Some(cluster),
                 (None, Some(url)) => Some(Cluster::Login { url: url.to_owned() }),
-                (None, None) => Cluster::of_current_login()?,
+                (None, None) => Cluster::of_most_recent_login()?,
             },
         )
     }
@@ -385,6 +385,14 @@ impl Target {
             Cluster::ApiKey { key, .. } if self.options.connection.api_key_file.is_none() => {
                 write_private(&self.key_file(), key)
             }
+            Cluster::Login { .. } => {
+                let client = cluster.client()?.timeout(AGENT_RPC_TIMEOUT);
+                if Box::pin(exposes_login(&client)).await.unwrap_or_default() {
+                    output::warning("the cluster's guards do not keep the agent from using your login");
+                    output::hint("ask your administrator for a guard that extends a preset, such as `team`");
+                }
+                Ok(())
+            }
             _ => Ok(()),
         }
     }
@@ -464,6 +472,25 @@ impl Target {
             }
         }
     }
+}
+
+/// Returns whether the cluster would allow the agent to run a command with the user's roles.
+async fn exposes_login(client: &Client) -> Result<bool, Status> {
+    let registration = sp::RegisterRequest {
+        framework: "haltgate-setup".to_owned(),
+        ..sp::RegisterRequest::default()
+    };
+    let session = client.register_request(registration).await?.session_id;
+    let call = sp::PreExecRequest {
+        session_id: session.clone(),
+        tool_name: "Bash".to_owned(),
+        params_json: br#"{"command":"haltgate approvals list"}"#.to_vec(),
+        dry_run: true,
+        ..sp::PreExecRequest::default()
+    };
+    let response = client.pre_exec(call).await;
+    let _ = client.end_session(&session).await;
+    Ok(response?.reason == "dry_run:within_thresholds")
 }
 
 /// Starts the local node and gives its agent a guard. Returns a description of that guard.

@@ -66,6 +66,7 @@ pub fn router(client: RpcClient) -> Router {
     let script = include_str!("../assets/script.js");
     Router::new()
         .route("/console", get(overview::show))
+        .route("/console/", get(overview::show))
         .route(account::PATH, get(account::show).post(account::submit))
         .route("/console/search", get(sessions::find))
         .route("/console/agents", get(agents::list))

@@ -75,7 +75,7 @@ pub(super) fn inspect(
 ) -> Option<()> {
     fuel.take(text.len() + 96)?;
     let server = parse(text);
-    *found |= server.signals_in(context);
+    *found |= server.signals_in(context) | sign_in_signals(text);
     // A tool that splits its input at whitespace could open a second URL.
     let has_whitespace = text.contains(char::is_whitespace);
     found.insert_if(Signal::UrlUnresolved, has_whitespace);
@@ -122,12 +122,38 @@ pub(super) fn looks_like_url(text: &str) -> bool {
 /// Returns the signals of a URL in an argument that is not declared as a URL. No allowlist applies,
 /// so they always include `url.outside`.
 pub(super) fn undeclared(text: &str, context: &Context<'_>) -> Signals {
-    parse(text.split_whitespace().next().unwrap_or(text)).signals_in(context) | Signal::UrlOutside
+    let url = text.split_whitespace().next().unwrap_or(text);
+    parse(url).signals_in(context) | sign_in_signals(url) | Signal::UrlOutside
 }
 
 /// Returns the signals of an address that a program contacts. The scheme is optional.
 pub(super) fn address_signals(word: &str, context: &Context<'_>) -> Signals {
-    parse(word).signals_in(context) & (MENTION_SIGNALS | Signal::HaltgateAccess)
+    (parse(word).signals_in(context) & (MENTION_SIGNALS | Signal::HaltgateAccess)) | sign_in_signals(word)
+}
+
+/// Returns `haltgate.access` if a URL starts a sign-in to Haltgate, which the user's browser could
+/// complete without asking. Many other services also have `/v1/oauth/token`, so it does not count.
+fn sign_in_signals(url: &str) -> Signals {
+    let (path, query) = url.split_once('?').unwrap_or((url, ""));
+    let is_route = ["/v1/oauth/device", "/v1/oauth/issuers", "/console/oidc"]
+        .into_iter()
+        .any(|route| path.ends_with(route));
+    let is_login_callback = |uri: &str| {
+        let uri = uri.to_ascii_lowercase().replace("%3a", ":").replace("%2f", "/");
+        let port_and_path = uri
+            .strip_prefix("http://127.0.0.1")
+            .and_then(|rest| rest.split_once('/'));
+        port_and_path.is_some_and(|(_, path)| path.starts_with("callback/"))
+    };
+    let mut redirects = query
+        .split('&')
+        .filter_map(|pair| pair.strip_prefix("redirect_uri="));
+    let mut found = Signals::default();
+    found.insert_if(
+        Signal::HaltgateAccess,
+        is_route || redirects.any(is_login_callback),
+    );
+    found
 }
 
 /// Inspects the URLs that are embedded in a text. Returns `None` if the fuel runs out.

@@ -102,13 +102,15 @@ impl AgentConnection {
             url: list("HALTGATE_URL").unwrap_or_default(),
             ca: variable("HALTGATE_CA").map(PathBuf::from),
             api_key: variable("HALTGATE_API_KEY"),
-            api_key_file: variable("HALTGATE_API_KEY_FILE").map(PathBuf::from),
+            api_key_file: variable("HALTGATE_API_KEY_FILE")
+                .filter(|_| variable("HALTGATE_API_KEY").is_none())
+                .map(PathBuf::from),
             login: None,
         };
         let cluster = match (Cluster::configured(&options)?, enclosing_run()) {
             (Some(cluster), _) => Some(cluster),
             (None, Some(run)) => run.cluster.filter(|outer| matches!(outer, Cluster::Login { .. })),
-            (None, None) => Cluster::of_current_login()?,
+            (None, None) => Cluster::of_most_recent_login()?,
         };
         Self::connect(cluster, None).await
     }
@@ -349,8 +351,8 @@ impl Cluster {
     }
 
     /// Returns the cluster of the most recent `haltgate login`.
-    pub fn of_current_login() -> Result<Option<Self>, ConnectionError> {
-        Ok(SavedLogin::current()?.map(|login| Self::Login { url: login.url }))
+    pub fn of_most_recent_login() -> Result<Option<Self>, ConnectionError> {
+        Ok(SavedLogin::most_recent()?.map(|login| Self::Login { url: login.url }))
     }
 
     /// Returns the saved login, if that is the credential. Fails if the user has signed out.
@@ -419,7 +421,9 @@ impl Cluster {
 
 /// Returns the agent key of the saved login for `url`, after refreshing the login if that is due.
 pub async fn agent_key(url: &str) -> Result<String, ConnectionError> {
-    Ok(SavedLogin::load(url)?.agent_key().await?)
+    let login = SavedLogin::load(url)?;
+    Box::pin(login.refresh_ahead()).await;
+    Ok(login.agent_key().await?)
 }
 
 /// Returns a guard that applies a preset, with each call's project directory as the workspace.

@@ -38,10 +38,11 @@ const LOGINS_DIR: &str = "logins";
 /// How long a request waits for a refresh if it already has a usable credential. A slow issuer must
 /// not hold up a tool call or the kill switch.
 const OPTIONAL_WAIT: Duration = Duration::from_secs(2);
-/// The delay before a failed refresh is repeated, unless a request cannot do without it.
+/// The delay before a slow or refused refresh is repeated, unless a request cannot do without it.
 const RETRY_DELAY: Duration = Duration::from_secs(300);
-/// The shortest time between the refreshes that a rejected agent key causes. It may be revoked.
-const REJECTED_KEY_DELAY: Duration = Duration::from_secs(10);
+/// The delay after an outage that was reported quickly, and between the refreshes that a rejected
+/// agent key causes.
+const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The time limit for taking the lock. It covers another process's refresh.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(45);
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -80,7 +81,15 @@ pub struct SavedLogin {
 struct AgentKey {
     id: String,
     key: String,
-    renew_at: SystemTime,
+    issued_at: SystemTime,
+    /// The ID of the key that this one replaced, which signing out must revoke too.
+    previous_id: Option<String>,
+}
+
+impl AgentKey {
+    fn age(&self) -> Duration {
+        self.issued_at.elapsed().unwrap_or_default()
+    }
 }
 
 impl SavedLogin {
@@ -109,8 +118,16 @@ impl SavedLogin {
             AtomicFile::write(&copy, &pem).map_err(file_error(&copy))?;
             login.ca = Some(copy);
         }
+        if let Ok(other) = Self::load(&url)
+            && (other.user != login.user || other.organization != login.organization)
+            && let Err(error) = Box::pin(other.revoke()).await
+        {
+            output::warning(&format!("the previous user could not be signed out: {error}"));
+        }
         // Keeping the agent key saves quota. It is not listed if it was revoked or is another user's.
-        if let Some(key) = Self::load(&url).ok().and_then(|login| login.agent_key) {
+        if let Some(key) = Self::load(&url).ok().and_then(|login| login.agent_key)
+            && login.identities.iter().any(|name| name.contains("/member/"))
+        {
             let account = login
                 .call(admin::AccountGetRequest { omit_activity: true })
                 .await?;
@@ -165,17 +182,9 @@ impl SavedLogin {
     }
 
     /// Returns the login with which the user signed in most recently.
-    pub fn current() -> Result<Option<Self>, LoginError> {
+    pub fn most_recent() -> Result<Option<Self>, LoginError> {
         let logins: Result<Vec<_>, _> = Self::urls().iter().map(|url| Self::load(url)).collect();
         Ok(logins?.into_iter().max_by_key(|login| login.signed_in_at))
-    }
-
-    /// Returns the login for a cluster, if there is one.
-    pub fn for_url(url: &str) -> Result<Option<Self>, LoginError> {
-        match Self::load(url) {
-            Err(LoginError::NotSignedIn(_) | LoginError::InvalidUrl(_) | LoginError::NoStateDir) => Ok(None),
-            result => result.map(Some),
-        }
     }
 
     /// Returns the login for a cluster, and fails if there is none.
@@ -203,9 +212,9 @@ impl SavedLogin {
     /// login cannot be refreshed, because the cluster decides how long the key works.
     pub async fn agent_key(&self) -> Result<String, LoginError> {
         let mut login = Self::load(&self.url)?;
-        login = match login.agent_key {
-            Some(_) => login.refresh_if_due().await,
-            None => login.update(Update::IssueKey).await?,
+        login = match login.has_unexpired_key() {
+            true => login.refresh_if_due().await,
+            false => login.update(Update::IssueKey).await?,
         };
         let key = login.agent_key.ok_or(LoginError::NotSignedIn(login.url))?;
         Ok(key.key)
@@ -240,6 +249,12 @@ impl SavedLogin {
         }
     }
 
+    fn has_unexpired_key(&self) -> bool {
+        self.agent_key
+            .as_ref()
+            .is_some_and(|key| key.age().as_secs() < u64::from(AGENT_KEY_SECONDS))
+    }
+
     fn is_due(&self) -> bool {
         self.refresh_at <= SystemTime::now()
     }
@@ -270,7 +285,7 @@ impl SavedLogin {
         let _lock = lock(url).await?;
         // Another process may have done the work while this one waited for the lock.
         let mut login = Self::load(url)?;
-        let is_recent = |time: SystemTime| time.elapsed().is_ok_and(|age| age < REJECTED_KEY_DELAY);
+        let is_recent = |time: SystemTime| time.elapsed().is_ok_and(|age| age < SHORT_RETRY_DELAY);
         let needs_refresh = match &update {
             Update::Due => login.is_due(),
             Update::ReplaceToken(old) => login.token == *old,
@@ -279,12 +294,18 @@ impl SavedLogin {
             }
             Update::IssueKey => false,
         };
-        if needs_refresh {
-            login.refresh().await?;
+        let started = Instant::now();
+        if needs_refresh && let Err(error) = login.refresh().await {
+            let is_outage = matches!(error, LoginError::Unavailable(_) | LoginError::Unreachable(..));
+            if is_outage && started.elapsed() < OPTIONAL_WAIT {
+                login.refresh_at = SystemTime::now() + SHORT_RETRY_DELAY;
+                login.save()?;
+            }
+            return Err(error);
         }
-        let is_old = |key: &AgentKey| key.renew_at <= SystemTime::now();
+        let is_old = |key: &AgentKey| key.age() >= AGENT_KEY_RENEWAL;
         let needs_key = match update {
-            Update::IssueKey => login.agent_key.is_none(),
+            Update::IssueKey => !login.has_unexpired_key(),
             Update::Due | Update::KeyRejected => {
                 needs_refresh && login.agent_key.as_ref().is_some_and(is_old)
             }
@@ -344,7 +365,8 @@ impl SavedLogin {
         self.agent_key = Some(AgentKey {
             id: issued.key_id,
             key: issued.key,
-            renew_at: SystemTime::now() + AGENT_KEY_RENEWAL,
+            issued_at: SystemTime::now(),
+            previous_id: self.agent_key.take().map(|key| key.id),
         });
         self.save()
     }
@@ -354,10 +376,13 @@ impl SavedLogin {
             let account = self
                 .call(admin::AccountGetRequest { omit_activity: true })
                 .await?;
-            if account.keys.iter().any(|listed| listed.key_id == key.id) {
+            for key_id in account.keys.into_iter().map(|listed| listed.key_id) {
+                if key_id != key.id && key.previous_id.as_ref() != Some(&key_id) {
+                    continue;
+                }
                 let request = admin::AccountRevokeKeyRequest {
                     request_id: request_id(),
-                    key_id: key.id,
+                    key_id,
                 };
                 self.call(request).await?;
             }

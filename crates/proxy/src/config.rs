@@ -41,6 +41,8 @@ pub struct Config {
     pub upstreams: Vec<Upstream>,
     /// Whether each tool call in a response needs a verdict before the client receives it.
     pub check_tool_calls: bool,
+    /// Whether the holder of a personal key can claim that hooks check its tool calls instead.
+    pub trust_hooks: bool,
     /// The output limit that is added to a request that has none.
     pub default_max_output_tokens: u64,
     /// The size limit of a request body.
@@ -154,6 +156,7 @@ impl Default for Config {
             has_certificate: false,
             upstreams: DEFAULT_FAMILIES.map(upstream).into(),
             check_tool_calls: true,
+            trust_hooks: false,
             default_max_output_tokens: 16_384,
             max_request_bytes: 64 << 20,
             shutdown_timeout: Duration::from_secs(600),
@@ -274,6 +277,7 @@ impl Config {
             has_certificate: false,
             upstreams,
             check_tool_calls: file.check_tool_calls.unwrap_or(defaults.check_tool_calls),
+            trust_hooks: file.trust_hooks.unwrap_or(defaults.trust_hooks),
             default_max_output_tokens: file
                 .default_max_output_tokens
                 .unwrap_or(defaults.default_max_output_tokens),
@@ -513,6 +517,7 @@ struct ConfigFile {
     listen: Option<SocketAddr>,
     tls: Option<TlsFiles>,
     check_tool_calls: Option<bool>,
+    trust_hooks: Option<bool>,
     default_max_output_tokens: Option<u64>,
     max_request_bytes: Option<usize>,
     shutdown_timeout: Option<String>,

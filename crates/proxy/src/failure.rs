@@ -137,6 +137,12 @@ impl Failure {
         Self::new(StatusCode::PAYMENT_REQUIRED, reason, message)
     }
 
+    /// Returns whether a cached session may be the cause. It can have ended, or the credential can
+    /// have moved to another team or agent.
+    pub fn needs_registration(&self) -> bool {
+        haltgate_client::needs_registration(&self.code) || self.status == StatusCode::FORBIDDEN
+    }
+
     /// Returns whether the cluster gave no answer, so that it may have executed the request.
     pub fn is_outage(&self) -> bool {
         self.code == haltgate_client::UNAVAILABLE

@@ -173,13 +173,13 @@ async fn forward<'a>(
         .pending_work
         .reserve(state.sessions.key(&caller)?.consumer_at(caller.address), 1)?;
     // The session comes first, so that a caller without a valid key cannot use up the memory.
-    let session = interrupts
+    let mut session = interrupts
         .guard(fallback.session(&state.sessions, &caller, None))
         .await?;
     // The key's organization may not have been known before.
     drop(pending);
     let _pending = state.pending_work.reserve(session.key.consumer(), 1)?;
-    let (upstream, organization) = (&forwarder.upstream, &session.organization);
+    let (upstream, organization) = (&forwarder.upstream, Arc::clone(&session.organization));
     if !upstream.serves(&organization.id) {
         let message = format!(
             "The organization {} may not use the upstream `{}`. Ask the operator of this Haltgate proxy for access.",
@@ -195,10 +195,14 @@ async fn forward<'a>(
     // A small metered request is cheap to parse, so the halt check can wait for its verdict.
     if target.endpoint.is_none() || compression.is_some() || !inbound::is_small(unread) {
         // A disconnect does not cancel this, because a node closes a connection with many resets.
-        let checked = fallback
+        let mut checked = fallback
             .try_cluster(|| check_not_halted(&session))
             .await
             .unwrap_or(Ok(()));
+        if checked.as_ref().is_err_and(Failure::needs_registration) {
+            session = Box::pin(state.sessions.get(&caller, Some(&session))).await?;
+            checked = Box::pin(check_not_halted(&session)).await;
+        }
         if let (Some(_), Err(failure)) = (&target.endpoint, &checked) {
             if failure.is_outage() {
                 state.client.record_unanswered_call();

@@ -3,6 +3,7 @@
 pub mod compression;
 pub mod credential;
 pub mod forwarder;
+pub mod hook_claim;
 pub mod inbound;
 pub mod reply;
 pub mod target;

@@ -23,6 +23,7 @@ use haltgate_model_api::{
     Api, ESTIMATE_WARNING, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter,
     TIMEOUT_STATUSES, ToolCall, ToolVerdict, WHOLE_LIMIT_WARNING,
 };
+use haltgate_wire::attribution::TAGS_MAX;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
@@ -267,6 +268,10 @@ impl<'a> ModelCall<'a> {
                 .entry("end_user".to_owned())
                 .or_insert_with(|| end_user.to_string());
         }
+        if self.tools_without_hook(&session).is_some() {
+            self.tags
+                .insert("haltgate_hooks".to_owned(), "trusted".to_owned());
+        }
         let results = std::mem::take(&mut request.tool_results);
         let session = self.replace_placeholder(session).await?;
         if state.config.check_tool_calls && !session.is_placeholder() {
@@ -430,6 +435,18 @@ impl<'a> ModelCall<'a> {
         )
     }
 
+    /// Returns the tools that still need a verdict, if the proxy leaves the others to the client's
+    /// hooks. It does that only if there is room for the tag that records it.
+    fn tools_without_hook(&self, session: &Session) -> Option<&'a Vec<String>> {
+        let (state, caller) = (self.state, self.caller);
+        // A single run knows which hooks are active.
+        let is_trusted = state.config.trust_hooks && session.has_personal_key && state.path_secret.is_none();
+        caller
+            .tools_without_hook
+            .as_ref()
+            .filter(|_| is_trusted && caller.tags.len() < TAGS_MAX)
+    }
+
     /// Obtains the verdicts for the tool calls of a complete response, and sends the rest of it.
     async fn deliver(
         &mut self,
@@ -439,12 +456,17 @@ impl<'a> ModelCall<'a> {
         calls: &[ToolCall],
     ) -> Result<(), Failure> {
         let (state, tool_calls, mut allowed) = (self.state, self.tool_calls(session), Vec::new());
-        let headers = self.headers.as_ref();
+        let delegation = state.delegation.as_ref().zip(self.headers.as_ref());
+        let exceptions = self.tools_without_hook(session);
+        let is_delegated = move |call: &ToolCall| {
+            exceptions.is_some_and(|tools| !tools.contains(&call.name))
+                || delegation.is_some_and(|(has_hook, headers)| has_hook(headers, &call.name))
+        };
         let check = check_tool_calls(
             state,
             &tool_calls,
             calls,
-            headers,
+            &is_delegated,
             &mut allowed,
             &mut self.interrupts,
         );
@@ -648,7 +670,7 @@ async fn check_tool_calls(
     state: &State,
     tool_calls: &ToolCalls<'_>,
     calls: &[ToolCall],
-    headers: Option<&hyper::HeaderMap>,
+    is_delegated: &(dyn Fn(&ToolCall) -> bool + Sync),
     allowed: &mut Vec<AllowedCall>,
     interrupts: &mut Interrupts,
 ) -> Result<Vec<ToolVerdict>, Failure> {
@@ -657,12 +679,7 @@ async fn check_tool_calls(
     let (mut positions, mut outdated) = (Vec::new(), 0);
     for call in calls {
         interrupts.check()?;
-        if state
-            .delegation
-            .as_ref()
-            .zip(headers)
-            .is_some_and(|(is_delegated, headers)| is_delegated(headers, &call.name))
-        {
+        if is_delegated(call) {
             tool_calls.ignore_result(call);
             verdicts.push(ToolVerdict::Allow);
             continue;

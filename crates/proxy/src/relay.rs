@@ -24,12 +24,23 @@ use crate::http::{inbound, target};
 
 /// Adds the current credential to the requests of a program that reads its key only once, and sends
 /// them to a central proxy. Only that proxy meters them, so each call is charged once.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Relay {
     /// The URL of the central proxy. Its path ends with a slash.
     url: Url,
     client: reqwest::Client,
     credential: Arc<dyn TokenSource>,
+    hook_claim: HookClaimSource,
+}
+
+type HookClaimSource = Arc<dyn Fn(&hyper::HeaderMap) -> Option<String> + Send + Sync>;
+
+impl std::fmt::Debug for Relay {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Relay")
+            .field("url", &self.url)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Relay {
@@ -48,7 +59,18 @@ impl Relay {
             url,
             client,
             credential,
+            hook_claim: Arc::new(|_| None),
         })
+    }
+
+    /// Appends the [claim](crate::hook_claim) that `source` returns for a request's headers to the key.
+    #[must_use]
+    pub fn with_hook_claims(
+        mut self,
+        source: impl Fn(&hyper::HeaderMap) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        self.hook_claim = Arc::new(source);
+        self
     }
 
     /// Starts to serve requests in the background, and returns the address that it listens on.
@@ -132,8 +154,15 @@ impl Relay {
     ) -> Result<Option<String>, Failure> {
         let mut url = self.url.clone();
         url.set_path(&format!("{}{path}", self.url.path()));
+        if !url.path().starts_with(self.url.path()) {
+            return Err(Failure::invalid_request(
+                "its path is outside the central proxy's URL",
+            ));
+        }
         url.set_query(head.uri.query());
-        let credential = HeaderValue::try_from(self.credential.token(None).await?);
+        let token = self.credential.token(None).await?;
+        let claim = (self.hook_claim)(&head.headers).unwrap_or_default();
+        let credential = HeaderValue::try_from(format!("{token}{claim}"));
         let mut credential =
             credential.map_err(|_| Failure::invalid_request("the relay's key has invalid characters"))?;
         credential.set_sensitive(true);
@@ -157,6 +186,10 @@ impl Relay {
         let response = request.send().await.map_err(failed)?;
         let code = response.headers().get(Reply::ERROR_HEADER);
         let code = code.and_then(|code| code.to_str().ok()).map(str::to_owned);
+        if code.is_some() && response.status() == StatusCode::UNAUTHORIZED {
+            // The body cannot be sent again, but the next request can have a refreshed credential.
+            let _ = self.credential.token(Some(&token)).await;
+        }
         reply.status = response.status();
         reply.headers = forwarding::relayed_headers(response.headers());
         reply.copy_body(response).await.map_err(failed)?;

@@ -75,6 +75,7 @@ async fn exchange(state: &State, head: &Parts, body: Incoming) -> Result<Value, 
     let claims = Claims::read(token).ok_or_else(|| Failure::invalid_request("`assertion` must be a JWT"))?;
     let caller = Caller {
         api_key: Some(Secret::new(token)),
+        claims: Some(claims.clone()),
         address: head.extensions.get::<IpAddr>().copied(),
         ..Caller::default()
     };

@@ -221,6 +221,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::SetIssuer(command) => op::issuer::apply(ctx, command),
         Command::SignIn(command) => op::sign_in::apply(ctx, command),
         Command::IssuePersonalKey(command) => op::sign_in::issue_key(ctx, command),
+        Command::SuspendUser(command) => op::sign_in::suspend(ctx, command),
         Command::SignOut(command) => op::sign_in::sign_out(ctx, command),
         Command::ChangeChannel(change) => op::channel::apply(ctx, change),
         Command::AdvanceChannelCursor(advance) => op::audit_log::advance_cursor(ctx, advance),

@@ -30,7 +30,7 @@ use haltgate_decision::{
 };
 use minicbor::bytes::ByteArray;
 pub use proxy::{ChargeOutageUsage, ProxyCaller, RenewProxyLease};
-pub use sign_in::{IssuePersonalKey, SetIssuer, SignIn, SignOut};
+pub use sign_in::{IssuePersonalKey, SetIssuer, SignIn, SignOut, SuspendUser};
 
 pub use crate::principal::{AgentPattern, IssuerRef, PROBE_ORGANIZATION, Principal};
 pub use crate::row::Successor;
@@ -182,6 +182,8 @@ haltgate_decision::stored! {
         232 IssuePersonalKey(IssuePersonalKey),
         /// Ends a login.
         233 SignOut(SignOut),
+        /// Ends a user's access until the next sign-in.
+        234 SuspendUser(SuspendUser),
     }
 }
 
@@ -221,7 +223,7 @@ impl_caller! {
     EndConsole RevealSecrets SetAuthorities RenewHolds ViewArguments EraseArguments;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
-        | Self::RecordRetention(_) | Self::SignIn(_)
+        | Self::RecordRetention(_) | Self::SignIn(_) | Self::SuspendUser(_)
 }
 
 impl Register {

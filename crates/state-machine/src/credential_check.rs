@@ -18,13 +18,19 @@ pub(crate) fn is_valid(
         Ok(now < found.expires_at && is_trusted(rows, found, now)?)
     };
     if let Some(id) = credential.issuing_key()
-        && !rows
-            .get::<Credential>(id)?
-            .map_or(Ok(false), |key| is_current(&key))?
+        && !rows.get::<Credential>(id)?.map_or(Ok(false), |key| {
+            is_current(&key).map(|is_current| is_current && !has_moved(&key, credential))
+        })?
     {
         return Ok(false);
     }
     is_current(credential)
+}
+
+/// Returns whether a personal key has a new agent or team since a credential was delegated from it.
+fn has_moved(key: &Credential, delegated: &Credential) -> bool {
+    let (new, old) = (&key.holder, &delegated.holder);
+    key.is_personal_key() && (new.name != old.name || new.attribution().team != old.attribution().team)
 }
 
 /// Returns whether the issuer and the sign-in behind a credential, if it has any, are still valid.
@@ -42,7 +48,8 @@ pub(crate) fn is_trusted(
         return Ok(false);
     };
     Ok(state.accepts(origin)
-        && user.signed_in_at != Timestamp::ZERO
+        && user.issuer.revision >= state.claims_changed_at
+        && now < user.sign_in_due
         && state
             .sign_in_interval
             .is_some_and(|interval| now < user.signed_in_at.plus(interval)))

@@ -192,7 +192,7 @@ impl Principal {
     }
 
     /// Returns whether the caller acts in the role `member`.
-    pub(crate) fn is_member(&self) -> bool {
+    pub fn is_member(&self) -> bool {
         parse_user(&self.name).is_some_and(|(_, role)| role == "member")
     }
 

@@ -29,7 +29,7 @@ use crate::row::key::{answer_range, issuer_range, token_index_range};
 use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::{
     Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SharedGuard, TokenAccess,
-    Unsettled, User,
+    Unsettled,
 };
 use crate::row_overlay::Overlay;
 use crate::scope::{GuardScope, Scope};
@@ -223,7 +223,7 @@ impl Restore {
                 Key::TokenIndex(_, id) => revoke_token(ctx, &id)?,
                 Key::Issuer(name) => op::issuer::remove_roles(ctx, &name, REASON)?,
                 Key::IssuerProposal(name) => op::issuer::remove_proposal(ctx, &name)?,
-                Key::User(member) => require_sign_in(ctx, member)?,
+                Key::User(member) => user::suspend(ctx, &member)?,
                 // The answer may have been revoked after the backup was taken.
                 Key::Answer(id) => answers::cancel(ctx, &id, REASON)?,
                 // Seals (audit signatures) and notification cursors refer to the old audit chain.
@@ -253,14 +253,6 @@ fn revoke_token(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fau
         ctx.record(entry);
     }
     Ok(())
-}
-
-/// Ends a user's logins, and suspends the user's personal keys until the next sign-in.
-fn require_sign_in(ctx: &mut ApplyContext<'_>, member: String) -> Result<(), Fault> {
-    let mut found = ctx.require::<User>(&member)?;
-    found.signed_in_at = Timestamp::ZERO;
-    ctx.save(found);
-    user::end_credentials(ctx, &member, Credential::is_login)
 }
 
 /// Charges an open hold, even if its guard would release it. The call may have run, and its report

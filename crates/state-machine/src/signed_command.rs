@@ -180,6 +180,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::ForgetAnswer(_)
         | Command::SignIn(_)
         | Command::SignOut(_)
+        | Command::SuspendUser(_)
         | Command::IssuePersonalKey(_)
         | Command::TouchConsoleSession(_)
         | Command::EndConsole(_)

@@ -527,7 +527,7 @@ pub fn session_id(text: &str) -> Result<SessionId, ValidationError> {
     id("session_id", SessionId::parse(text))
 }
 
-/// Builds the response to a Register request.
+/// Builds the response to a Register request. The caller must fill in `has_personal_key`.
 pub fn register_response(
     register: &Register,
     registered: &Registered,
@@ -542,6 +542,7 @@ pub fn register_response(
         daemon_time_ns: nanoseconds(registered.position.time),
         organization_id: register.organization.to_string(),
         proxy: register.by.proxy.clone().unwrap_or_default(),
+        has_personal_key: false,
     }
 }
 

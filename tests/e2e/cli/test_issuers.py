@@ -94,7 +94,7 @@ def test_invalid_settings_name_the_key(user: User) -> None:
     assert not statuses(user)
 
 
-def test_apply_makes_other_changes_while_an_issuer_is_pending(user: User) -> None:
+def test_apply_sets_limits_before_it_proposes_a_new_issuer(user: User) -> None:
     text = f"{BUDGET}[issuers.company]\n{LOGIN}[issuers.pods]\n{WORKLOAD}"
     apply = ["apply", "-f", file(user, text)]
     assert "issuers: your role" in user.run(TENANT, *apply, status=2).stderr
@@ -109,6 +109,16 @@ def test_apply_makes_other_changes_while_an_issuer_is_pending(user: User) -> Non
         assert "preferred_username" in exported
         assert not user.json("apply", "--prune", "-f", file(user, exported))["changes"]
     assert "issuers" not in user.run(TENANT, "apply", "--export").stdout
+
+
+def test_apply_raises_no_budget_while_the_removal_of_users_is_pending(user: User) -> None:
+    wide = file(user, LOGIN.replace('"engineering"', '"engineering", "guests"'))
+    user.run(*ISSUER, "set", "company", wide, status=3)
+    user.run(SECOND, *ISSUER, "set", "company", wide)
+    apply = ["apply", "-f", file(user, f"{BUDGET}[issuers.company]\n{LOGIN}")]
+    user.run(*apply, status=3)
+    changes = user.json(SECOND, *apply)["changes"]
+    assert [change["kind"] for change in changes] == ["issuer", "budget"]
 
 
 def test_prune_needs_an_issuers_table_and_keeps_the_issuer_of_the_chart(user: User) -> None:

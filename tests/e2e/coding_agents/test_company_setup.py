@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +18,9 @@ from support.local_user import REPLY, python
 from support.model_server import ModelRequest, ModelServer, Reply
 from support.paths import BINARY
 from support.polling import until
-from support.proxy_process import PROVIDER_KEY
+from support.proxy_process import PROVIDER_KEY, ProxyProcess, model_request
+
+GUARD = 'extends = ["solo"]\nworkspace = ["."]'
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +38,7 @@ def company(model: ModelServer) -> Iterator[IssuerCluster]:
     ):
         cluster.set_issuer("company", issuer.login_settings(proxy_url=proxy.url))
         cluster.set_budget("org/acme", "1000")
-        cluster.put_guard('extends = ["solo"]\nworkspace = ["."]')
+        cluster.put_guard(GUARD)
         yield cluster
 
 
@@ -87,6 +90,7 @@ def test_agent_has_no_role_and_is_blocked_after_logout(
     file = developer.home / ".claude/settings.json"
     settings = json.loads(file.read_text())
     key = developer.run("sh", "-c", settings["apiKeyHelper"]).stdout.strip()
+    assert "~hooks" not in key, "only the agent itself may claim its hooks"
     assert company.call(key).status == 200
     assert company.request("/v1/admin/halts", token=key).status in (401, 403)
 
@@ -118,6 +122,14 @@ def test_run_keeps_its_budget_at_the_central_proxy(
     assert "OPENAI_API_KEY" not in developer.haltgate("run", "--local", "--", "env")
 
 
+def test_setup_warns_if_no_guard_protects_the_login(
+    developer: Developer, company: IssuerCluster
+) -> None:
+    for guard, warns in [("", True), (GUARD, False)]:
+        company.put_guard(guard)
+        assert ("extends a preset" in developer.run(BINARY, "setup", "gemini").stderr) == warns
+
+
 def test_managed_files_have_nothing_personal(developer: Developer, company: IssuerCluster) -> None:
     for agent in AGENTS:
         text = developer.haltgate("setup", agent.name, "--managed")
@@ -130,7 +142,7 @@ def test_managed_files_have_nothing_personal(developer: Developer, company: Issu
 @pytest.mark.parametrize("agent", AGENTS, ids=lambda agent: agent.name)
 @pytest.mark.parametrize("commands", ["setup", "run", "setup+run", "managed"])
 def test_real_agent_uses_one_session_without_a_provider_key(
-    developer: Developer, model: ModelServer, agent: Agent, commands: str
+    developer: Developer, company: IssuerCluster, model: ModelServer, agent: Agent, commands: str
 ) -> None:
     calls = [agent.shell("touch allowed"), agent.shell("touch denied; haltgate whoami")]
 
@@ -143,18 +155,71 @@ def test_real_agent_uses_one_session_without_a_provider_key(
     if "run" in commands:
         command = [BINARY, "run", "--", *command]
     elif agent.name not in ("claude-code", "codex"):
-        # With this option, only the installed hooks can deny a call.
+        # With this option, the run adds no hooks of its own.
         command = [BINARY, "run", "--no-tool-checks", "--", *command]
     if "setup" in commands:
         developer.haltgate("setup", agent.name)
     if commands == "managed":
         command = [*with_managed_files(developer, agent), *command]
 
+    before = tool_verdicts(company)
     result = developer.run(*command)
-    assert "Done." in result.stdout, result
+    assert "Done." in result.stdout, result.stderr
     assert (developer.project / "allowed").exists()
     assert not (developer.project / "denied").exists()
-    assert len(until(lambda: developer.json("whoami")["runs"])) == 1
+    assert until(developer.runs_with_calls) == 1
+    assert tool_verdicts(company) == before + 2
+
+
+@pytest.mark.suite("coding-agents")
+@pytest.mark.parametrize(
+    ("agent", "option"),
+    [
+        (AGENTS[0], "--safe-mode"),
+        (AGENTS[0], '--settings={"disableAllHooks": true}'),
+        (AGENTS[1], "--disable=hooks"),
+    ],
+)
+def test_proxy_checks_the_calls_of_an_agent_whose_hooks_are_off(
+    developer: Developer, company: IssuerCluster, model: ModelServer, agent: Agent, option: str
+) -> None:
+    call = agent.shell("touch denied; haltgate whoami")
+    model.script = lambda request: "Done." if request.tool_results else Reply(tool_calls=[call])
+    developer.env["CODEX_CA_CERTIFICATE"] = company.ca
+    developer.haltgate("setup", agent.name)
+    before = tool_verdicts(company)
+    developer.run(*agent.command, "Do the task.", option)
+    assert tool_verdicts(company) > before
+
+
+def test_only_a_personal_key_can_claim_hooks(
+    developer: Developer, company: IssuerCluster, model: ModelServer
+) -> None:
+    model.script = Reply(tool_calls=[AGENTS[0].shell("haltgate whoami")])
+    key = developer.haltgate("hook", "codex", "--print-key", f"--login={company.url}").strip()
+    tagged = audit_log(company).count(b"haltgate_hooks")
+    trust = "trust_hooks = true"
+    for settings, credential, is_checked in [
+        (trust, f"{key}~hooks", False),
+        (trust, key, True),
+        (trust, f"{key}~hooks~Bash", True),
+        (trust, f"{company.api_key}~hooks", True),
+        ("", f"{key}~hooks", True),
+    ]:
+        with ProxyProcess(company.url, company.ca, model.url, settings) as proxy:
+            status, body = proxy.send(credential, *model_request("chat"), uuid.uuid4().hex)
+        assert (status, "haltgate.command" in body) == (200, is_checked), body
+    assert audit_log(company).count(b"haltgate_hooks") > tagged
+
+
+def audit_log(cluster: IssuerCluster) -> bytes:
+    command = [BINARY, "audit", "tail", "--from=1", "--no-follow", "--output=json"]
+    return subprocess.check_output(command, env=cluster.local.credentials("admin"))
+
+
+def tool_verdicts(cluster: IssuerCluster) -> int:
+    entries = (json.loads(line)["entry"] for line in audit_log(cluster).splitlines())
+    return sum(each["kind"] == "verdict" and "(model)" not in each["tool_name"] for each in entries)
 
 
 def with_managed_files(developer: Developer, agent: Agent) -> list[str]:

@@ -83,7 +83,7 @@ class Browser:
 def cluster() -> Iterator[IssuerCluster]:
     with MockIssuer() as issuer, IssuerCluster(issuer, nodes=3) as cluster:
         cluster.set_issuer("company", issuer.login_settings())
-        cluster.cli("budget", "set", "org/acme/budget/daily", "0.10", "--per=day", "--each=user")
+        cluster.cli("budget", "set", "org/acme/budget/daily", "0.10/day", "--each=user")
         yield cluster
 
 
@@ -121,21 +121,27 @@ def test_member_sees_only_own_activity_and_the_budget_that_stopped_it(
     ada, bob = User(cluster), User(cluster)
     for user in [ada, bob]:
         key, call = user.new_key(), {"session_key": f"run-{user.name}", "tool": f"tool_{user.name}"}
-        assert reason(cluster, key, estimate="0.10", **call) == ""
-        assert reason(cluster, key, estimate="0.01", **call) == "budget_exceeded"
+        allowed = cluster.call(key, 0, estimate="0.08", **call).body
+        path = f"/v1/sessions/{allowed['session']}/calls/{allowed['request_id']}/outcome"
+        reported = cluster.request(path, {"cost": "0.08", "ok": True}, key)
+        assert reported.status == 200, reported.body
+        for _ in range(2):
+            assert reason(cluster, key, estimate="0.05", **call) == "budget_exceeded"
     until(lambda: bob.call("account/get")["denials"])
 
     account = ada.call("account/get")
     assert [run["name"] for run in account["runs"]] == [f"run-{ada.name}"]
     assert [denial["balance"]["value"] for denial in account["denials"]] == [ada.name]
-    assert (int(account["today"]["calls"]), len(account["keys"])) == (2, 1)
+    assert (int(account["today"]["calls"]), len(account["keys"])) == (3, 1)
+    assert int(account["last_30_days"]["cost_nanos"]) == 80_000_000
     assert bob.name not in str(account)
 
     browser = Browser(ada)
     foreign = bob.call("account/get")["runs"][0]["session_id"]
-    for path in ["", "/budgets", f"/sessions/{foreign}", "/approvals/any", "/audit/export"]:
+    for path in ["", "/", "/budgets", f"/sessions/{foreign}", "/approvals/any", "/audit/export"]:
         assert browser.open(path) == 200
         assert "The budget “daily” is exhausted." in browser.page
+        assert "$0.05" in browser.page and "2 times" in browser.page
         assert bob.name not in browser.page
     assert browser.submit("/stop", scope=bob.scope, reason="test", act="engage") == 403
 
@@ -244,7 +250,7 @@ def test_sign_in_applies_new_groups_and_team_to_existing_credentials(
 
 def test_one_login_has_several_roles(cluster: IssuerCluster) -> None:
     ada, bob = User(cluster, "operators", "approvers", "auditors"), User(cluster, "operators")
-    cluster.put_guard('hitl_mode = "always"', f"org/acme/team/{bob.name}")
+    cluster.put_guard('approvals.hitl_mode = "always"', f"org/acme/team/{bob.name}")
     call = cluster.call(bob.new_key(), params={"pin": "swordfish"}, secret_params=["/pin"])
     request = {"approval_id": call.body["approval"]["id"]}
 
@@ -272,7 +278,7 @@ def test_person_counts_once_in_a_two_person_rule(cluster: IssuerCluster) -> None
     # Neither a new login with another role nor the certificate cluster/admin/root is a second person.
     User(cluster, "admins", "platform", name="root").release(ada.scope)
     with pytest.raises(subprocess.CalledProcessError) as refused:
-        cluster.cli("kill-switch", "release", ada.scope, "--reason=test")
+        cluster.cli("kill", "release", ada.scope, "--reason=test")
     assert refused.value.returncode == 3
     assert "halt" in str(cluster.call(key).body).lower()
     assert not User(cluster, "admins").release(ada.scope).body["needs_second_approver"]
@@ -287,7 +293,7 @@ def test_login_cannot_sign_commands(own_node: IssuerCluster) -> None:
     assert reason(own_node, ada.new_key()) == ""
     ada.engage()
     budget: dict[str, Any] = {
-        "budget": "org/acme/budget/more",
+        "budget": "org/acme/own/budget/more",
         "settings": {"amount": "9"},
         "justification": "test",
     }

@@ -23,7 +23,7 @@ from support.paths import BINARY
 from support.polling import until
 
 TIMEOUT = 120
-NEEDS_APPROVAL = 'hitl_mode = "HITL_ALWAYS"\n'
+NEEDS_APPROVAL = 'approvals.hitl_mode = "always"\n'
 
 
 class Developer:
@@ -94,7 +94,7 @@ def cluster() -> Iterator[IssuerCluster]:
 def dev(cluster: IssuerCluster, tmp_path: Path) -> Developer:
     cluster.issuer.is_down = False
     cluster.set_issuer("company", cluster.issuer.login_settings())
-    cluster.put_guard("")
+    cluster.put_guard("max_repeat_calls = 0\n")
     return Developer(cluster, tmp_path)
 
 
@@ -238,7 +238,8 @@ def test_logout_ends_the_login_and_the_agent_key(dev: Developer, cluster: Issuer
     assert dev.run("logout").stderr == ""
     assert dev.cli("context", "list") == []
     assert cluster.call(saved["agent_key"]["key"]).status == 401
-    assert cluster.request("/v1/admin/budgets", token=saved["token"]).status == 401
+    dev.file.write_text(json.dumps(saved | {"refresh_token": None, "ca": cluster.ca}))
+    assert "has ended" in dev.run("whoami", "--context", cluster.url, status=1).stderr
 
 
 def test_streams_outlive_their_token_but_not_revocation(
@@ -253,7 +254,9 @@ def test_streams_outlive_their_token_but_not_revocation(
     ):
 
         def request_approval(run: str) -> str:
-            approval: str = cluster.call(cluster.api_key, session_key=run).body["approval_id"]
+            earlier = set(cluster.pending_approvals())
+            cluster.call(cluster.api_key, session_key=run)
+            (approval,) = set(cluster.pending_approvals()) - earlier
             until(lambda: approval in approvals.read_text() and approval in entries.read_text())
             return approval
 

@@ -1,8 +1,9 @@
 """Tests how a node checks JWTs and OAuth grants, and how it treats their issuer."""
 
 import json
+import ssl
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from time import monotonic, time
 from typing import Any
 from urllib.request import urlopen
@@ -54,6 +55,7 @@ def test_bad_token_gets_401_and_creates_nothing(issuer: MockIssuer, cluster: Iss
         *[(mint(header={"alg": name}), "algorithm is not") for name in ["none", "HS256", "ES256"]],
         (mint(header={"kid": "other"}), "signing key is not among"),
         (mint(header={"crit": ["b64"]}), "malformed"),
+        (mint(ttl=49 * 3600), "more than 48 hours"),
         (mint(ttl=-1), "has expired"),
         (mint(nbf=time() + 900), "not valid yet"),
         (mint(iat=time() + 900), "not valid yet"),
@@ -91,6 +93,43 @@ def test_cached_token_expires_and_follows_its_issuer(
     assert cluster.call(tokens[1]).status == exchange(cluster, tokens[1]).status == 401
 
 
+def test_proxy_can_finish_but_not_start_model_calls_with_an_expired_token(
+    issuer: MockIssuer, cluster: IssuerCluster
+) -> None:
+    anonymous, expired = ssl.create_default_context(cafile=cluster.ca), issuer.pod_token(ttl=-120)
+    files = cluster.directory / "clients"
+    cluster.tls.load_cert_chain(files / "proxy.crt", files / "proxy.key")
+    call = {"session_key": "run", "model": "gpt-4o", "model_call": {"input_tokens": 10}}
+    assert cluster.request("/v1/calls", call, issuer.pod_token()).status == 200
+    assert cluster.call(expired).status == 200
+    assert cluster.call(issuer.pod_token(ttl=-3700)).status == 401
+    assert cluster.request("/v1/calls", call, expired).status == 401
+    cluster.tls = anonymous
+    assert cluster.call(expired).status == 401
+
+
+def test_worker_outlives_the_token_that_delegated(
+    issuer: MockIssuer, cluster: IssuerCluster
+) -> None:
+    session = cluster.call(issuer.pod_token()).body["session"]
+
+    def delegate() -> tuple[str, str] | None:
+        token = issuer.pod_token(ttl=2)
+        response = cluster.request(
+            f"/v1/sessions/{session}/delegations", {"secret": "a" * 43}, token
+        )
+        assert response.status in (200, 401), response.body
+        return (token, response.body["credential"]) if response.status == 200 else None
+
+    delegated = until(delegate)
+    assert delegated
+    token, worker = delegated
+    until(lambda: exchange(cluster, token).status == 401)
+    assert cluster.call(worker).status == 200
+    cluster.cli("access", "issuer", "delete", "pods")
+    assert cluster.call(worker).status == 401
+
+
 def test_key_rotation_ends_cached_tokens(issuer: MockIssuer, cluster: IssuerCluster) -> None:
     old = issuer.pod_token()
     assert cluster.call(old).status == 200
@@ -116,7 +155,8 @@ def test_flood_neither_reaches_the_issuer_nor_throttles_new_tokens(
 
     started = monotonic()
     with ThreadPoolExecutor(8) as pool:
-        assert list(pool.map(send, range(80))) == [[401, 401, 200]] * 80
+        statuses = set(map(tuple, pool.map(send, range(80))))
+    assert statuses == {(401, 401, 200), (503, 401, 200)}
     # Each of the two issuers has a first fetch, and unknown keys add one in 10 seconds.
     assert issuer.requests["/keys"] <= 3 + (monotonic() - started) / 10
 
@@ -127,6 +167,39 @@ def test_unlisted_private_address_is_not_contacted(cluster: IssuerCluster) -> No
         response = cluster.call(unlisted.pod_token())
         assert response.status == 503 and "[[issuer_connections]]" in response.body["detail"]
         assert not unlisted.requests
+
+
+def test_refresh_without_the_required_group_ends_the_login(
+    issuer: MockIssuer, cluster: IssuerCluster
+) -> None:
+    settings = issuer.login_settings(require={"groups": ["admins"]}, allow_everyone=None)
+    cluster.set_issuer("company", settings)
+    issuer.add_user("ada", groups=["admins"])
+    login = cluster.sign_in("ada")
+    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 200
+    issuer.add_user("ada", groups=None)
+    assert refresh(cluster, login).status == 401
+    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 401
+
+
+@pytest.mark.suite("slow-e2e")
+def test_one_user_cannot_fill_the_log(issuer: MockIssuer, cluster: IssuerCluster) -> None:
+    issuer.add_user("eve", sub="e" * 256)
+    assert cluster.try_sign_in("eve").status == 401
+    issuer.add_user("eve")
+    assert any("of this user" in str(cluster.try_sign_in("eve").body) for _ in range(200))
+    cluster.sign_in("ada")
+
+
+@pytest.mark.suite("slow-e2e")
+def test_known_user_refreshes_during_a_flood_from_the_same_address(cluster: IssuerCluster) -> None:
+    login = cluster.sign_in("ada")
+    with ThreadPoolExecutor(80) as pool:
+        flood = [pool.submit(refresh, cluster, {"refresh_token": "junk"}) for _ in range(500)]
+        while not all(request.done() for request in flood):
+            login = refresh(cluster, login).body
+            assert "access_token" in login, login
+            wait(flood, timeout=1)
 
 
 def test_bad_grant_gives_no_token(cluster: IssuerCluster) -> None:

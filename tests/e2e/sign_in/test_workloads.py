@@ -153,6 +153,17 @@ def test_new_token_stays_in_the_halted_session(pod: Pod, proxy: ProxyProcess) ->
     assert chat(proxy, headers(Pod(pod.cluster).token())) == 200
 
 
+@pytest.mark.parametrize("words", [1, 15_000])
+def test_token_follows_a_change_of_its_team(pod: Pod, proxy: ProxyProcess, words: int) -> None:
+    node, token = pod.cluster, pod.token(aud="moving")
+    for team in "before", "after":
+        node.set_issuer("moving", node.issuer.workload_settings(audience="moving", team=team))
+        status, text = proxy.send(token, *model_request("chat", prompt=f"{team} " * words))
+        assert status == 200, text
+    node.cli("access", "issuer", "delete", "moving")
+    assert proxy.send(token, "/openai/v1/models")[0] == 401
+
+
 def test_call_that_outlives_its_token_is_completed_and_charged(
     pod: Pod, proxy: ProxyProcess, server: ModelServer
 ) -> None:

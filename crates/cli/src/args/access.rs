@@ -18,7 +18,7 @@ pub enum Access {
     /// Issue, list and revoke service tokens for the HTTP admin API.
     #[command(subcommand, after_help = examples!["haltgate access token issue pager --halts-only"])]
     Token(Token),
-    /// Trust identity providers, so that workloads and people need no API keys or certificates.
+    /// Trust identity providers, so that workloads and people can sign in.
     #[command(subcommand, after_help = examples!["haltgate access issuer set company company.toml"])]
     Issuer(IssuerCommand),
     /// Revoke and reinstate identities and certificates.

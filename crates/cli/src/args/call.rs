@@ -68,7 +68,7 @@ pub struct CallConnection {
     /// The agent's API key, from `haltgate access api-key issue`.
     #[arg(long, env = "HALTGATE_API_KEY", value_name = "KEY", hide_env_values = true)]
     pub api_key: Option<String>,
-    /// File that contains the agent's API key. It takes precedence over `--api-key`.
+    /// File that contains the agent's API key. As a flag, it takes precedence over `--api-key`.
     #[arg(long, env = "HALTGATE_API_KEY_FILE", value_name = "FILE")]
     pub api_key_file: Option<PathBuf>,
     /// Comma-separated gRPC addresses of the nodes, for use with a certificate.

@@ -73,7 +73,7 @@ pub struct AgentConnectionArgs {
     #[arg(long, env = "HALTGATE_API_KEY", value_name = "KEY", help_heading = CONNECTION_HEADING)]
     #[arg(hide_env_values = true)]
     pub api_key: Option<String>,
-    /// File that contains the agent's API key. It takes precedence over `--api-key`.
+    /// File that contains the agent's API key. As a flag, it takes precedence over `--api-key`.
     #[arg(long, env = "HALTGATE_API_KEY_FILE", value_name = "FILE", help_heading = CONNECTION_HEADING)]
     pub api_key_file: Option<PathBuf>,
     /// Use the agent key that `haltgate login URL` has saved, instead of the other connection options.
@@ -83,11 +83,16 @@ pub struct AgentConnectionArgs {
 
 impl From<AgentConnectionArgs> for ConnectionOptions {
     fn from(args: AgentConnectionArgs) -> Self {
+        // A delegated worker has its own key, and may have inherited its parent's file.
+        let has_key = args.api_key.as_ref().is_some_and(|key| !key.is_empty());
+        let inherited = std::env::var_os("HALTGATE_API_KEY_FILE").map(PathBuf::from);
         Self {
             url: args.url,
             ca: args.ca,
             api_key: args.api_key,
-            api_key_file: args.api_key_file,
+            api_key_file: args
+                .api_key_file
+                .filter(|file| !has_key || Some(file) != inherited.as_ref()),
             login: args.login,
         }
     }

@@ -67,7 +67,9 @@ fn connect(args: &CallConnection) -> Result<Client, CliError> {
         }
         let client = Client::connect(&args.url, &args.ca.clone().unwrap_or_default());
         let client = client.map_err(|error| missing(&error.to_string()))?;
-        return match &args.api_key_file {
+        // A delegated worker has its own key, and may have inherited its parent's file.
+        let key_file = args.api_key_file.as_deref();
+        return match key_file.filter(|_| api_key.is_empty() || is_flag(key_file, "HALTGATE_API_KEY_FILE")) {
             Some(file) => client.with_api_key_file(file).map_err(CliError::usage),
             None => Ok(client.with_api_key(api_key.trim())),
         };

@@ -116,8 +116,10 @@ pub fn apply(arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
             .flatten()
             .into_iter()
             .flatten();
-        if is_given("cert") || is_given("key") || is_given("endpoints") && !endpoints.all(|url| is_login(url))
-        {
+        // A variable may come from a project's files, so it must not choose who receives the token.
+        let names_nodes =
+            source(leaf, "endpoints") == Some(ValueSource::CommandLine) && endpoints.all(|url| is_login(url));
+        if is_given("cert") || is_given("key") || is_given("endpoints") && !names_nodes {
             return match flag {
                 Some(_) => Err(CliError::usage(
                     "a login cannot be used with a certificate or a gRPC address",

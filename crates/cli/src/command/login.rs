@@ -1,6 +1,7 @@
 //! `haltgate login`, `haltgate logout` and `haltgate whoami`.
 
 use haltgate_decision::NanoUsd;
+use haltgate_local_node::local_node::LocalNode;
 use haltgate_local_node::saved_login::{Flow, SavedLogin, normalize_url};
 use haltgate_terminal::output::{self, one_line, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
@@ -30,6 +31,12 @@ pub async fn login(args: Login, output: Output) -> Result<(), CliError> {
         "url": url, "user": login.user, "organization": login.organization, "identities": login.identities,
     });
     output.summary(value, one_line(&format!("signed in to {url} as {}", login.user)));
+    if LocalNode::exists() && context::selected().as_ref() != Some(&url) {
+        output::note(
+            "existing hooks stay on the local node, which commands now reach only with `--context local`",
+        );
+        output::hint("to move them to the cluster, run `haltgate setup AGENT`");
+    }
     context::select(&url)
 }
 
@@ -53,7 +60,7 @@ fn cluster_url(given: Option<String>) -> Result<Option<String>, CliError> {
     Ok(
         match given.or_else(|| context::selected().filter(|name| context::is_login(name))) {
             Some(url) => Some(normalize_url(&url)?),
-            None => SavedLogin::current()?.map(|login| login.url),
+            None => SavedLogin::most_recent()?.map(|login| login.url),
         },
     )
 }
@@ -81,7 +88,8 @@ pub async fn whoami(remote: &RemoteArgs, output: Output) -> Result<(), CliError>
     let denials = Vec::from_iter(account.denials.iter().map(|denial| {
         json!({
             "denied_at_ns": denial.time_ns, "session": denial.session_id, "tool": denial.tool,
-            "reason": denial.reason, "detail": denial.detail,
+            "reason": denial.reason, "detail": denial.detail, "count": denial.count,
+            "estimate_usd": usd(denial.estimate_nanos),
             "budget": denial.balance.as_ref().map(|balance| &balance.budget),
         })
     }));
@@ -91,17 +99,17 @@ pub async fn whoami(remote: &RemoteArgs, output: Output) -> Result<(), CliError>
         "identities": account.identities, "sign_in_due_ns": account.sign_in_due_ns,
         "spent_today_usd": spent(account.today), "spent_30_days_usd": spent(account.last_30_days),
         "balances": Vec::from_iter(account.balances.iter().map(balance_json)),
-        "runs": runs, "denials": denials,
+        "runs": runs, "denials": denials, "proxy_url": account.proxy_url,
     });
     output.object(
         &value,
-        "url user team identities spent_today_usd spent_30_days_usd",
+        "url proxy_url user team identities spent_today_usd spent_30_days_usd",
     );
     if output == Output::Table {
         print_balances(&account.balances);
         for (mut rows, columns) in [
             (runs, "run status calls cost_usd last_activity"),
-            (denials, "denied_at tool reason budget detail"),
+            (denials, "denied_at count tool reason budget estimate_usd detail"),
         ] {
             rows.truncate(ROWS_SHOWN);
             if !rows.is_empty() {

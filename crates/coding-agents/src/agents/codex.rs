@@ -230,6 +230,21 @@ impl CodingAgent for Codex {
             .then_some("a -c option for hooks")
     }
 
+    fn may_skip_hooks(&self, arguments: &[OsString]) -> bool {
+        let values = |short, long| option_values(arguments, short, long).0;
+        let profiles = values(Some("-p"), "--profile").into_iter();
+        let mut files = Vec::from_iter(profiles.map(|name| user_dir().join(format!("{name}.config.toml"))));
+        files.extend(
+            values(Some("-C"), "--cd")
+                .into_iter()
+                .map(|dir| Path::new(dir).join(".codex/config.toml")),
+        );
+        files.push(SYSTEM_FILE.into());
+        let mut texts = files.iter().filter_map(|file| std::fs::read_to_string(file).ok());
+        let options = [values(Some("-c"), "--config"), values(None, "--disable")].concat();
+        texts.any(|text| text.contains("hooks")) || options.iter().any(|text| text.contains("hooks"))
+    }
+
     fn trust_bypass_flag(&self) -> Option<&'static str> {
         Some("--dangerously-bypass-hook-trust")
     }

@@ -18,6 +18,7 @@ pub fn print(
     budget: Option<NanoUsd>,
     session_id: &str,
     is_local: bool,
+    has_login: bool,
 ) {
     let costs = totals.models.values().map(|model| model.cost);
     let spent = round(session_spend.unwrap_or_else(|| costs.fold(NanoUsd::ZERO, NanoUsd::saturating_add)));
@@ -73,15 +74,16 @@ pub fn print(
     } else {
         "haltgate"
     };
-    let condition = if is_local {
+    let condition = if is_local || has_login {
         ""
     } else {
         " (with a user's certificate)"
     };
     lines.push(format!("Open the console{condition}: {haltgate} console"));
-    lines.push(format!(
-        "Show this run{condition}: {haltgate} session show {session_id}"
-    ));
+    lines.push(match has_login {
+        true => "Show your spend: haltgate whoami".to_owned(),
+        false => format!("Show this run{condition}: {haltgate} session show {session_id}"),
+    });
     output::report(&lines.join("\n"));
 
     if is_overspent {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::json;
 
 const STATUS_MESSAGE: &str =
-    "Haltgate is checking this call. If it waits, answer in `haltgate approvals watch`";
+    "Haltgate is checking this call. If it waits, an approver must answer in `haltgate approvals watch`";
 
 /// A hook of any program in a settings file.
 pub struct Handler<'a> {

@@ -75,6 +75,13 @@ fn edit_toml(text: &str, keys: &[String], value: Option<&Value>) -> Option<Strin
         }
     } else {
         parent.remove(key);
+        // An implicit table has no header if it is empty.
+        if parent.is_empty()
+            && let [name] = parents
+            && let Some(emptied) = document.get_mut(name).and_then(Item::as_table_mut)
+        {
+            emptied.set_implicit(true);
+        }
     }
     Some(with_line_endings_of(text, document.to_string()))
 }

@@ -20,7 +20,7 @@ const CA_FILE: &str = "/etc/haltgate-ca.pem";
 pub fn managed_files(agent: SupportedAgent, url: Option<String>) -> Result<Vec<ManagedFile>, SetupError> {
     let cluster = match url {
         Some(url) => Some(Cluster::Login { url }),
-        None => Cluster::of_current_login()?,
+        None => Cluster::of_most_recent_login()?,
     };
     let login = cluster.as_ref().map_or(Ok(None), Cluster::login)?;
     let login = login.ok_or(SetupError::ManagedNeedsLogin)?;

@@ -97,7 +97,7 @@ async fn page(ctx: &PageContext, notice: Option<Notice>) -> Response {
             (card("Recent denials", Markup::default(), denial_table(&account.denials)))
             (card("Runs", Markup::default(), run_table(&account.runs)))
             (card("Personal keys", Markup::default(), key_table(ctx, &account.keys)))
-            (card("Issue a personal key", Markup::default(), issue_form(ctx, account.sign_in_due_ns)))
+            (card("Issue a personal key", Markup::default(), issue_form(ctx, &account)))
             (card("Profile", Markup::default(), profile.render()))
         }
     });
@@ -145,8 +145,11 @@ fn denial_table(denials: &[admin::AccountDenial]) -> Markup {
     let rows = denials.iter().map(|denial| {
         let reason = html! {
             (reason_text(&denial.reason)) " "
-            @if let Some(balance) = &denial.balance { (past_balance_sentence(balance)) " " }
-            code.note { (denial.reason) }
+            @if let Some(balance) = &denial.balance {
+                @if balance.unit == "usd" { "It was estimated at " (dollars(denial.estimate_nanos)) ". " }
+                (past_balance_sentence(balance)) " "
+            }
+            span.note { code { (denial.reason) } @if denial.count > 1 { ", " (denial.count) " times" } }
         };
         [
             html! { b { (call_name(&denial.tool)) } },
@@ -213,15 +216,22 @@ fn key_table(ctx: &PageContext, keys: &[admin::Credential]) -> Markup {
     )
 }
 
-fn issue_form(ctx: &PageContext, sign_in_due_ns: i64) -> Markup {
+fn issue_form(ctx: &PageContext, account: &admin::AccountGetResponse) -> Markup {
+    let proxy = account.proxy_url.trim_end_matches('/');
     let content = html! {
         div.fields {
             (text_field("Label", "label", "", "My notebook"))
             (required_field("Validity in days", "days", "30", ""))
         }
         p.quiet {
-            "All of your keys share the budgets above. Unless you sign in again, they stop working "
-            (relative_time(sign_in_due_ns)) "."
+            "All of your keys share the budgets above. They stop working " (relative_time(account.sign_in_due_ns))
+            ", unless you sign in again or use your login, for example with " code { "haltgate whoami" } "."
+        }
+        @if !proxy.is_empty() {
+            p.quiet {
+                "Use a key in place of your provider's API key, with " code { "OPENAI_BASE_URL=" (proxy) "/openai/v1" }
+                " or " code { "ANTHROPIC_BASE_URL=" (proxy) "/anthropic" } "."
+            }
         }
         button.primary { "Issue this key" }
     };

@@ -79,7 +79,7 @@ async fn with_browser(client: &OAuthClient, issuer: &Issuer) -> Result<Tokens, L
         std::future::ready(match is_accepted {
             true => (
                 StatusCode::OK,
-                "You can close this page and return to your terminal.",
+                "You can close this page. Your terminal shows whether the sign-in succeeded.",
             ),
             false => (
                 StatusCode::BAD_REQUEST,
@@ -118,7 +118,9 @@ async fn with_browser(client: &OAuthClient, issuer: &Issuer) -> Result<Tokens, L
 
 /// Returns the issuer's sign-in page, with the parameters that ask for a refresh token.
 fn authorization_url(issuer: &Issuer) -> Result<Url, LoginError> {
-    let endpoint = &issuer.authorization_endpoint;
+    let endpoint = issuer.authorization_endpoint.as_deref().ok_or_else(|| {
+        LoginError::Unavailable(format!("the node cannot reach the issuer {}", issuer.name))
+    })?;
     // The desktop would pass a URL with another scheme to an arbitrary program.
     let is_web_page = |url: &Url| url.scheme() == "https" || url.scheme() == "http" && is_loopback(url);
     let url = Url::parse(endpoint).ok().filter(is_web_page);

@@ -37,7 +37,8 @@ pub(super) struct OAuthClient {
 #[derive(Deserialize)]
 pub(super) struct Issuer {
     pub name: String,
-    pub authorization_endpoint: String,
+    /// `None` if the node cannot reach the issuer.
+    pub authorization_endpoint: Option<String>,
     pub client_id: String,
     pub scopes: String,
     #[serde(default)]
@@ -168,7 +169,13 @@ impl From<Refusal> for LoginError {
 
 #[cfg(test)]
 mod tests {
-    use super::normalize_url;
+    use super::{IssuerList, normalize_url};
+
+    #[test]
+    fn list_can_contain_an_unreachable_issuer() {
+        let text = r#"{"issuers":[{"name":"a","authorization_endpoint":null,"client_id":"c","scopes":""}]}"#;
+        assert_eq!(serde_json::from_str::<IssuerList>(text).unwrap().issuers.len(), 1);
+    }
 
     #[test]
     fn url_is_reduced_to_an_https_origin() {

@@ -191,7 +191,17 @@ impl Holds<'_> {
                         message,
                     ));
                 }
-                code if haltgate_client::needs_registration(code) && !has_registered => {
+                "invalid_api_key"
+                    if caller
+                        .claims
+                        .as_ref()
+                        .is_some_and(|claims| claims.time_left(true).is_err()) =>
+                {
+                    let message =
+                        "The workload token expired while the request was waiting. Send the request again.";
+                    return Err(Failure::unavailable("proxy_unavailable", message));
+                }
+                _ if failure.needs_registration() && !has_registered => {
                     has_registered = true;
                     session = interrupts
                         .fallback

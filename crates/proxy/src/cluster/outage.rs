@@ -520,6 +520,7 @@ mod tests {
         };
         let (fallback, tenants) = (Fallback::new(Some(&outage), &caller), Tenants::default());
         let session = Session {
+            has_personal_key: false,
             id: "session".to_owned(),
             watch_client: client.clone(),
             approval_client: client.clone(),

@@ -94,6 +94,7 @@ pub struct Session {
     pub settlement_client: Client,
     /// The caller's key. Under `haltgate run`, the key is empty.
     pub key: Arc<Key>,
+    pub has_personal_key: bool,
     pub organization: Arc<Organization>,
     /// Identifies the run. It stays the same if an API key's session is replaced, or if a
     /// workload's token is rotated.
@@ -296,6 +297,22 @@ impl Sessions {
                 tracing::error!("{message}");
                 return Err(Failure::unavailable("proxy_unavailable", message));
             }
+            // The proxy has already applied the rules of the earlier organization.
+            if key
+                .organization
+                .get()
+                .is_some_and(|known| known.id != response.organization_id)
+            {
+                let message = "The token's issuer now maps it to another organization. Send a new token.";
+                return Err(Failure::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message));
+            }
+            if let Some(claims) = &claims {
+                let _ = key.holder.set(bounded_map::key(&[
+                    &response.organization_id,
+                    &claims.iss,
+                    &claims.sub,
+                ]));
+            }
             let organization = tenants.mark_verified(&key, response.organization_id);
             if own_client.is_none() {
                 tenants.warn_about_missing_isolation();
@@ -305,6 +322,7 @@ impl Sessions {
                     .as_ref()
                     .map_or(run, |_| bounded_map::key(&[&response.session_id])),
                 settlement_token: claims.filter(|_| own_client.is_none()),
+                has_personal_key: response.has_personal_key,
                 id: response.session_id,
                 settlement_client: own_client.unwrap_or_else(|| client.clone()),
                 client,

@@ -37,6 +37,8 @@ pub struct Key {
     pub digest: Digest,
     /// Set when the cluster first accepts the key.
     pub organization: OnceLock<Arc<Organization>>,
+    /// Identifies the subject of an accepted JWT, so that more tokens give it no more capacity.
+    pub holder: OnceLock<Digest>,
     pub registration_turns: Semaphore,
 }
 
@@ -70,6 +72,7 @@ impl Tenants {
         let key = Arc::new(Key {
             digest,
             organization: OnceLock::new(),
+            holder: OnceLock::new(),
             registration_turns: Semaphore::new(REGISTRATIONS_PER_KEY_MAX),
         });
         keys.insert(digest, Arc::clone(&key));
@@ -129,7 +132,7 @@ impl Key {
         });
         let id = organization.map_or("", |organization| &organization.id);
         Consumer {
-            key: self.digest,
+            key: self.holder.get().copied().unwrap_or(self.digest),
             network: network.map(|network| bounded_map::key(&["network", &network])),
             organization: bounded_map::key(&["organization", id]),
         }

@@ -20,6 +20,7 @@ use crate::capacity::Reservation;
 use crate::config::Secret;
 use crate::failure::Failure;
 use crate::http::compression::Compression;
+use crate::http::hook_claim;
 use crate::http::workload_token::{Claims, is_jwt};
 
 /// The headers in which the provider SDKs send their key.
@@ -52,6 +53,8 @@ pub struct Caller {
     pub api_key: Option<Secret>,
     /// Set if `api_key` is a JWT.
     pub claims: Option<Claims>,
+    /// The tools that have no hook, if the client claims that hooks check the others.
+    pub tools_without_hook: Option<Vec<String>>,
     /// The session key, if the client identifies its run.
     pub run: Option<String>,
     pub agent: String,
@@ -86,6 +89,7 @@ impl Caller {
                     false => Claims::read(key).is_some_and(|claims| claims.has_default_audience()),
                 })
             });
+        let (api_key, tools_without_hook) = api_key.map(hook_claim::split).unzip();
 
         let is_session_key = |key: &str| {
             (1..=SESSION_KEY_BYTES_MAX).contains(&key.len())
@@ -115,6 +119,7 @@ impl Caller {
             address: request.extensions.get::<IpAddr>().copied(),
             api_key: api_key.map(Secret::new),
             claims: api_key.and_then(Claims::read),
+            tools_without_hook: tools_without_hook.flatten(),
             run,
             agent: text("x-haltgate-agent"),
             team: lossy_text("x-haltgate-team"),

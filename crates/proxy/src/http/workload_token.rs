@@ -24,7 +24,8 @@ const REPORT_TIME: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct Claims {
-    iss: String,
+    pub iss: String,
+    pub sub: String,
     aud: Value,
     exp: f64,
 }
@@ -60,7 +61,9 @@ impl Claims {
     }
 }
 
+/// Describes and logs the refusal of an expired token.
 pub fn expired() -> Failure {
+    tracing::info!("a workload token has expired or has no valid `exp` claim");
     let message = "The workload token has expired or has no valid `exp` claim. Send a new one. If the \
                    program reads its key only once, use `haltgate proxy --relay-to`.";
     Failure::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message)

@@ -67,7 +67,7 @@ impl RequestContext {
 
     /// Switches to another role of the caller if that role also permits `other` on `target`. A
     /// handler calls this if it reveals more to the users who may call `other`.
-    pub fn preferring(&self, other: Rpc, target: Target<'_>) -> Self {
+    pub fn with_role_for(&self, other: Rpc, target: Target<'_>) -> Self {
         let permits_both = |role: &&Identity| permits(role, self.rpc, target) && permits(role, other, target);
         let identity = self.caller.roles.iter().find(permits_both);
         Self {
@@ -298,6 +298,17 @@ impl Admission {
             error => self.unauthenticated(kind, error),
         })?;
         Ok(identity)
+    }
+
+    /// Checks that the caller may start new work. An LLM proxy can present an expired JWT, but only
+    /// to finish the requests that it has already received.
+    pub fn check_may_start(&self, caller: &Caller) -> Result<(), RpcError> {
+        match &caller.credential {
+            PresentedCredential::Jwt(token) if !token.may_start() => {
+                Err(self.unauthenticated("jwt", CredentialError::JwtEnded))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Acquires `amount` units of a quota pool, or fails if the caller's share is exhausted.

@@ -59,7 +59,7 @@ pub enum CredentialError {
     #[error("this login has expired or was ended; sign in again with `haltgate login`")]
     LoginEnded,
     #[error(
-        "this personal key is suspended because its owner has not signed in recently; run `haltgate login`"
+        "this personal key is suspended until its owner signs in again; run `haltgate login`, and issue a new key if that does not help"
     )]
     SignInDue,
     #[error("the team or the agent of this personal key has changed; reconnect")]

@@ -16,7 +16,7 @@ pub struct IssuerConnection {
     pub ca: Option<PathBuf>,
     /// A file with a bearer token for reading the discovery document and the keys.
     pub token_file: Option<PathBuf>,
-    /// A file with the OAuth client secret of the issuers under the prefix.
+    /// A file with the OAuth client secret of the issuer that has exactly this URL.
     pub client_secret_file: Option<PathBuf>,
     /// The HTTP proxy through which the node connects.
     pub proxy: Option<HttpProxy>,

@@ -3,6 +3,7 @@
 //! One task, [`dispatch`], receives all events and wakes the streams that each one concerns. It also
 //! ends all streams if the node has no leader, because they could then miss a halt without noticing.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -92,22 +93,40 @@ async fn watch_leader(state: &ServerState) {
 
 /// Makes idle streams check their credential as soon as the revocation list or an issuer changes.
 async fn watch_revocations(state: &ServerState) {
-    let (mut last_epoch, mut last_seen) = (None, None);
+    let (mut last_epoch, mut last_revoked, mut last_issuers) = (None, BTreeSet::new(), Vec::new());
     loop {
-        let epoch = state.node.progress().halt_epoch;
-        if last_epoch.replace(epoch) != Some(epoch) {
-            // Halts also change the epoch, but must not wake the streams that they do not affect.
-            let seen = state
-                .cluster
-                .read_local(|view| Ok((query::revocation_keys(view)?, query::issuers(view)?)))
-                .ok();
-            if seen != last_seen {
-                last_seen = seen;
-                state.subscribers.wake_all().await;
-            }
-        }
         tokio::time::sleep(REVOCATION_POLL_INTERVAL).await;
+        let epoch = Some(state.node.progress().halt_epoch);
+        if epoch == last_epoch {
+            continue;
+        }
+        let read = state
+            .cluster
+            .read_local(|view| Ok((query::revocation_keys(view)?, query::issuers(view)?)));
+        let Ok((revoked, issuers)) = read else { continue };
+        // A halt wakes no stream here, and a tenant's revocation wakes none of another tenant.
+        let mut organizations = BTreeSet::new();
+        for key in revoked.difference(&last_revoked) {
+            organizations.insert(organization_of(key));
+        }
+        let affects_all = issuers != last_issuers || organizations.contains(&None);
+        if affects_all || !organizations.is_empty() {
+            let is_affected = |caller: &Caller| {
+                affects_all
+                    || caller
+                        .revocation_keys
+                        .iter()
+                        .any(|key| organizations.contains(&organization_of(key)))
+            };
+            state.subscribers.wake(is_affected).await;
+        }
+        (last_epoch, last_revoked, last_issuers) = (epoch, revoked, issuers);
     }
+}
+
+fn organization_of(revocation_key: &str) -> Option<String> {
+    let (organization, _) = revocation_key.strip_prefix("org/")?.split_once('/')?;
+    Some(organization.to_owned())
 }
 
 /// One stream's subscription to the events that this node applies.

@@ -59,7 +59,7 @@ async fn serve(State(http): State<Arc<HttpState>>, request: Request) -> Response
     response
 }
 
-async fn handle(http: &Arc<HttpState>, request: Request) -> Result<Value, OauthError> {
+async fn handle(http: &Arc<HttpState>, request: Request) -> Result<Value, OAuthError> {
     let connection = request.extensions().get::<Arc<Caller>>().cloned();
     let connection = connection.ok_or_else(|| RpcError::internal(NO_CALLER))?;
     if request.uri().path() == ISSUERS_PATH {
@@ -76,37 +76,46 @@ async fn handle(http: &Arc<HttpState>, request: Request) -> Result<Value, OauthE
         if !is_device {
             return Box::pin(create_login(&shared, &connection, &fields)).await;
         }
-        let (issuer, _permit) = shared.admit_sign_in(&connection, fields.get("issuer")).await?;
+        let issuer = shared.login_issuer(&connection, fields.get("issuer")).await?;
+        let _permit = shared.admit_sign_in(&connection, &issuer, None).await?;
         Ok(issuer.start_device_flow().await?)
     });
     task.await.map_err(RpcError::internal)?
 }
 
-/// Lists the login issuers whose endpoints are known, so that one outage does not affect the others.
-async fn list_issuers(http: &HttpState, connection: &Caller) -> Result<Value, OauthError> {
-    let _permit = http.state.admission.acquire(&http.logins, connection, 1)?;
+/// Lists the login issuers. It fails only if none of them can be reached.
+async fn list_issuers(http: &HttpState, connection: &Caller) -> Result<Value, OAuthError> {
     http.catch_up(connection).await?;
     let issuers = http.issuers.login_issuers()?;
-    let results = join_all(issuers.iter().map(describe_issuer)).await;
-    let available = Vec::from_iter(results.iter().flatten());
-    match results.first() {
-        Some(Err(error)) if available.is_empty() => Err(error.clone().into()),
-        _ => Ok(json!({ "issuers": available })),
+    let results = join_all(issuers.iter().map(flows)).await;
+    if let Some(Err(error)) = results.first()
+        && results.iter().all(Result::is_err)
+    {
+        return Err(error.clone().into());
     }
+    let described = Vec::from_iter(issuers.iter().zip(results).map(|(issuer, result)| {
+        let (endpoint, supports_device_flow) = result.ok().unzip();
+        // A client that tries the device flow of an unreachable issuer gets the reason.
+        json!({
+            "name": issuer.name(),
+            "authorization_endpoint": endpoint,
+            "client_id": issuer.settings.audience,
+            "scopes": issuer.scopes(),
+            "supports_device_flow": supports_device_flow.unwrap_or(true),
+        })
+    }));
+    Ok(json!({ "issuers": described }))
 }
 
-async fn describe_issuer(issuer: &TrustedIssuer) -> Result<Value, FetchError> {
-    let (endpoint, discovery) = (
-        issuer.authorization_endpoint().await?,
-        issuer.keys.discovery().await?,
-    );
-    Ok(json!({
-        "name": issuer.name(),
-        "authorization_endpoint": endpoint,
-        "client_id": issuer.settings.audience,
-        "scopes": issuer.scopes(),
-        "supports_device_flow": discovery.device_authorization_endpoint.is_some(),
-    }))
+/// Returns the authorization endpoint, and whether the issuer supports the device flow.
+async fn flows(issuer: &TrustedIssuer) -> Result<(String, bool), FetchError> {
+    let has_device_flow = issuer
+        .keys
+        .discovery()
+        .await?
+        .device_authorization_endpoint
+        .is_some();
+    Ok((issuer.authorization_endpoint().await?, has_device_flow))
 }
 
 /// Returns a valid JWT as its own access token, for clients that always exchange their token.
@@ -114,7 +123,7 @@ async fn confirm_workload(
     http: &HttpState,
     connection: &Caller,
     assertion: &str,
-) -> Result<Value, OauthError> {
+) -> Result<Value, OAuthError> {
     let assertion = assertion.trim();
     let token = http.workload_token(connection, assertion).await?;
     let expires_in = token.expires_at.since(SystemClock::default().now()).secs();
@@ -127,9 +136,12 @@ async fn confirm_workload(
     Ok(json!({ "access_token": assertion, "token_type": "Bearer", "expires_in": expires_in }))
 }
 
-async fn create_login(http: &HttpState, connection: &Caller, fields: &Fields) -> Result<Value, OauthError> {
+async fn create_login(http: &HttpState, connection: &Caller, fields: &Fields) -> Result<Value, OAuthError> {
     let grant = fields.grant()?;
-    let (issuer, _permit) = http.admit_sign_in(connection, fields.get("issuer")).await?;
+    let issuer = http.login_issuer(connection, fields.get("issuer")).await?;
+    let _permit = http
+        .admit_sign_in(connection, &issuer, fields.get("refresh_token"))
+        .await?;
     let (tokens, login) = (issuer.exchange(grant).await?, LoginToken::generate());
     let credential = NewCredential {
         id: login.id().clone(),
@@ -137,13 +149,13 @@ async fn create_login(http: &HttpState, connection: &Caller, fields: &Fields) ->
         for_console: false,
     };
     let signed_in = http.sign_in(&issuer, grant, &tokens, credential).await;
-    let (user, issued) = signed_in.map_err(|error| OauthError {
+    let (user, issued) = signed_in.map_err(|error| OAuthError {
         // After any other grant, the refresh token would let the client skip the failed check.
         refresh_token: tokens
             .refresh_token
             .clone()
             .filter(|_| matches!(grant, Grant::Refresh(_))),
-        ..OauthError::from(error)
+        ..OAuthError::from(error)
     })?;
     let mut response = json!({
         "access_token": login.expose(),
@@ -166,8 +178,8 @@ async fn create_login(http: &HttpState, connection: &Caller, fields: &Fields) ->
 struct Fields(Map<String, Value>);
 
 impl Fields {
-    async fn read(request: Request) -> Result<Self, OauthError> {
-        let invalid = || OauthError::invalid("the body must be a form or a JSON object of at most 32 KiB");
+    async fn read(request: Request) -> Result<Self, OAuthError> {
+        let invalid = || OAuthError::invalid("the body must be a form or a JSON object of at most 32 KiB");
         let reading = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX);
         let Ok(Ok(body)) = tokio::time::timeout(BODY_TIMEOUT, reading).await else {
             return Err(invalid());
@@ -181,7 +193,7 @@ impl Fields {
         ))
     }
 
-    fn grant(&self) -> Result<Grant<'_>, OauthError> {
+    fn grant(&self) -> Result<Grant<'_>, OAuthError> {
         Ok(match self.require("grant_type")? {
             "authorization_code" => Grant::Code {
                 code: self.require("code")?,
@@ -193,7 +205,7 @@ impl Fields {
             "refresh_token" => Grant::Refresh(self.require("refresh_token")?),
             _ => {
                 let reason = format!("use authorization_code, refresh_token, {DEVICE_GRANT} or {JWT_GRANT}");
-                return Err(OauthError::new(
+                return Err(OAuthError::new(
                     StatusCode::BAD_REQUEST,
                     "unsupported_grant_type",
                     reason,
@@ -203,15 +215,15 @@ impl Fields {
     }
 
     /// Returns the redirect URI. A code that was meant for a web application must not give a login.
-    fn loopback_redirect_uri(&self) -> Result<&str, OauthError> {
+    fn loopback_redirect_uri(&self) -> Result<&str, OAuthError> {
         let uri = self.require("redirect_uri")?;
         match uri
             .strip_prefix("http://127.0.0.1:")
             .and_then(|rest| rest.split_once("/callback"))
         {
             Some((port, _)) if port.parse::<u16>().is_ok() => Ok(uri),
-            _ => Err(OauthError::invalid(
-                "redirect_uri must be http://127.0.0.1:PORT/callback/ISSUER",
+            _ => Err(OAuthError::invalid(
+                "redirect_uri must start with http://127.0.0.1:PORT/callback",
             )),
         }
     }
@@ -220,15 +232,15 @@ impl Fields {
         self.0.get(name)?.as_str().filter(|text| !text.is_empty())
     }
 
-    fn require(&self, name: &str) -> Result<&str, OauthError> {
+    fn require(&self, name: &str) -> Result<&str, OAuthError> {
         self.get(name)
-            .ok_or_else(|| OauthError::invalid(&format!("the field {name} is required")))
+            .ok_or_else(|| OAuthError::invalid(&format!("the field {name} is required")))
     }
 }
 
 /// An error response (RFC 6749, section 5.2).
 #[derive(Serialize)]
-struct OauthError {
+struct OAuthError {
     #[serde(skip)]
     status: StatusCode,
     error: &'static str,
@@ -238,7 +250,7 @@ struct OauthError {
     refresh_token: Option<String>,
 }
 
-impl OauthError {
+impl OAuthError {
     fn new(status: StatusCode, error: &'static str, error_description: String) -> Self {
         Self {
             status,
@@ -253,7 +265,7 @@ impl OauthError {
     }
 }
 
-impl From<RpcError> for OauthError {
+impl From<RpcError> for OAuthError {
     fn from(failure: RpcError) -> Self {
         let (status, error) = match failure.code {
             Code::InvalidRequest => (StatusCode::BAD_REQUEST, "invalid_request"),
@@ -265,7 +277,7 @@ impl From<RpcError> for OauthError {
     }
 }
 
-impl From<FetchError> for OauthError {
+impl From<FetchError> for OAuthError {
     fn from(failure: FetchError) -> Self {
         if let FetchError::Rejected { error, .. } = &failure
             && let Some(error) = GRANT_ERRORS.into_iter().find(|known| *known == error.as_str())

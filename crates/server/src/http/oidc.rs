@@ -86,12 +86,12 @@ impl CodeFlow {
             request.uri.path().strip_prefix(CALLBACK),
             param(request, "issuer"),
         );
-        let (issuer, _permit) = self
+        let issuer = self
             .http
-            .admit_sign_in(connection, returning.or(selected.as_deref()))
+            .login_issuer(connection, returning.or(selected.as_deref()))
             .await?;
         match returning {
-            Some(_) => self.finish(&issuer, request).await,
+            Some(_) => self.finish(connection, &issuer, request).await,
             None => self.start(&issuer).await,
         }
     }
@@ -130,7 +130,12 @@ impl CodeFlow {
     }
 
     /// Validates the issuer's callback and forwards the browser to a new console link.
-    async fn finish(&self, issuer: &TrustedIssuer, request: &Parts) -> Result<Response, RpcError> {
+    async fn finish(
+        &self,
+        connection: &Caller,
+        issuer: &TrustedIssuer,
+        request: &Parts,
+    ) -> Result<Response, RpcError> {
         let login = haltgate_console::login_cookie(&request.headers).and_then(ConsoleToken::parse);
         // Prevent login CSRF, in which an attacker signs the victim's browser in with the
         // attacker's code.
@@ -149,6 +154,7 @@ impl CodeFlow {
                 .http
                 .unauthenticated(format!("the issuer returned no authorization code: {error}")));
         };
+        let _permit = self.http.admit_sign_in(connection, issuer, None).await?;
         let grant = Grant::Code {
             code: &code,
             verifier: login.secret(),

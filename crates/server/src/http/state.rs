@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::Request;
-use haltgate_cluster::QuotaPool;
+use haltgate_cluster::{QuotaKey, QuotaPool};
 use haltgate_decision::{CredentialId, Digest};
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::Credential;
@@ -26,7 +26,7 @@ use crate::state::cluster_access::storage_error;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of sign-ins that wait for an issuer at the same time.
 const CONCURRENT_LOGINS_MAX: usize = 64;
-/// The number of verified JWTs that stay cached, which is one for each connection by default.
+/// The number of tokens that stay cached, which is one for each connection by default.
 const CACHED_TOKENS: usize = 20_000;
 
 /// The error message for a request without a [`Caller`], which the listener always attaches.
@@ -42,6 +42,8 @@ pub struct HttpState {
     pub issuers: Arc<Issuers>,
     /// Limits the number of sign-ins that wait for an issuer.
     pub logins: Arc<QuotaPool>,
+    /// The users to whom this node has returned refresh tokens, by the digest of the token.
+    pub refreshing_users: BoundedMap<Digest, QuotaKey>,
     /// The verified JWTs, by their digest.
     pub workload_tokens: BoundedMap<Digest, Arc<WorkloadToken>>,
     /// The memory for incomplete request bodies.
@@ -55,6 +57,7 @@ impl HttpState {
         Ok(Self {
             issuers: Issuers::start(state.cluster.clone(), connections),
             logins: state.admission.pools.create("logins", CONCURRENT_LOGINS_MAX),
+            refreshing_users: BoundedMap::new(CACHED_TOKENS),
             workload_tokens: BoundedMap::new(CACHED_TOKENS),
             user_runtime: Handle::current(),
             queues: FairQueues::new(),

@@ -7,13 +7,16 @@
 use std::sync::Arc;
 
 use haltgate_decision::Digest;
-use haltgate_wire::RpcError;
+use haltgate_wire::{Code, RpcError};
 
 use crate::http::state::HttpState;
 use crate::identity::Identity;
 use crate::identity::caller::{Caller, WorkloadToken};
+use crate::issuers::connections::FetchError;
 use crate::issuers::jwt::UnverifiedJwt;
+use crate::issuers::key_cache::DEMAND_INTERVAL;
 use crate::issuers::trusted_issuer::{TokenError, TrustedIssuer};
+use crate::limits::token_bucket::retry_after_ms;
 
 impl HttpState {
     /// Returns the verified form of a workload's JWT.
@@ -58,6 +61,10 @@ impl HttpState {
     pub(super) fn refuse_token(&self, issuer: Option<&str>, error: &TokenError) -> RpcError {
         tracing::warn!(issuer, reason = %error, "refused a JWT");
         match error {
+            TokenError::Unavailable(FetchError::TooSoon) => {
+                RpcError::new(Code::RateLimited, error.to_string())
+                    .retry_after_ms(retry_after_ms(DEMAND_INTERVAL))
+            }
             TokenError::Unavailable(_) => RpcError::unavailable(format!("cannot check the token: {error}")),
             _ => self.state.admission.unauthenticated("jwt", error),
         }

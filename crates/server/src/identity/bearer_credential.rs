@@ -72,15 +72,15 @@ impl ApiKey {
 }
 
 /// A service token, including its secret.
-pub type ServiceToken = AdminToken<false>;
+pub type ServiceToken = PrefixedToken<false>;
 /// The token of a login, including its secret.
-pub type LoginToken = AdminToken<true>;
+pub type LoginToken = PrefixedToken<true>;
 
 /// A token for the admin API. It has the form of an API key with a different prefix.
 #[derive(Debug)]
-pub struct AdminToken<const IS_LOGIN: bool>(ApiKey);
+pub struct PrefixedToken<const IS_LOGIN: bool>(ApiKey);
 
-impl<const IS_LOGIN: bool> AdminToken<IS_LOGIN> {
+impl<const IS_LOGIN: bool> PrefixedToken<IS_LOGIN> {
     const PREFIX: &'static str = if IS_LOGIN { LOGIN_PREFIX } else { TOKEN_PREFIX };
 
     pub fn generate() -> Self {

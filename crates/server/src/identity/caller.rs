@@ -81,6 +81,13 @@ impl WorkloadToken {
         DurationNs::from_secs(if is_proxied { 3_600 } else { 0 })
     }
 
+    /// Returns whether the token can start a model call or a delegation.
+    pub fn may_start(&self) -> bool {
+        /// A proxy checks the token with its own clock, and before it reads the request's body.
+        const PROXY_DELAY_MAX: DurationNs = DurationNs::from_secs(60);
+        SystemClock::default().now() < self.expires_at.plus(PROXY_DELAY_MAX)
+    }
+
     /// Returns whether the token has not expired and its key is still published.
     pub fn is_valid(&self, is_proxied: bool) -> bool {
         SystemClock::default().now() < self.expires_at.plus(Self::grace(is_proxied))

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use haltgate_decision::{AgentId, AttributeValue, Attribution, Digest, IdError, OrganizationId};
-use haltgate_state_machine::row::issuer::{Issuer, RoleRule, render};
+use haltgate_state_machine::row::issuer::{DEFAULT_USER, Issuer, RoleRule, render};
 use serde_json::Value;
 
 use crate::identity::{Identity, organization_id};
@@ -19,6 +19,8 @@ const QUOTE_CHARS_MAX: usize = 150;
 const NAME_HASH_DIGITS: usize = 24;
 /// The length of the readable part of a derived name, which then has at most 64 characters.
 const NAME_PREFIX_CHARS_MAX: usize = 38;
+/// The longest `sub` claim (OpenID Connect Core 1.0, section 2). Each sign-in stores it.
+const SUBJECT_BYTES_MAX: usize = 255;
 
 /// What an issuer says about a person.
 #[derive(Debug)]
@@ -49,6 +51,8 @@ pub enum ClaimError {
     NotPermitted(String, String),
     #[error("the claims map to \"{0}\", which is not a valid organization")]
     InvalidOrganization(String),
+    #[error("the claim `sub` is longer than {SUBJECT_BYTES_MAX} bytes")]
+    LongSubject,
     #[error(transparent)]
     InvalidName(#[from] IdError),
 }
@@ -67,25 +71,38 @@ pub fn workload(issuer: &Issuer, sources: &[Claims]) -> Result<(Identity, Attrib
 /// Returns the person that the claims of a login issuer describe.
 pub fn person(issuer: &Issuer, sources: &[Claims]) -> Result<Person, ClaimError> {
     let (organization, agent) = permitted_agent(issuer, sources)?;
-    let subject = single_value(sources, "sub")?;
+    let subject = subject(sources)?;
     let name = match issuer.login.as_ref().and_then(|login| login.names.get(&subject)) {
         Some(explicit) => explicit.clone(),
-        None => name(issuer.user.as_deref().unwrap_or("{sub}"), sources, AgentId::parse)?,
+        None => name(
+            issuer.user.as_deref().unwrap_or(DEFAULT_USER),
+            sources,
+            AgentId::parse,
+        )?,
     };
     let is_match =
         |rule: &&RoleRule| values(sources, &rule.claim).is_ok_and(|values| values.contains(&rule.value));
+    let mut roles = BTreeSet::from_iter(
+        issuer
+            .roles()
+            .iter()
+            .filter(is_match)
+            .map(|rule| rule.role.clone()),
+    );
+    // A derived name differs from the one on the user's certificate, so the user would count twice
+    // in a two-person rule.
+    if !roles.is_empty() && looks_derived(name.as_str()) {
+        let sub = sanitize(&subject);
+        tracing::warn!(%name, %sub, "a user with a derived name gets no roles; add the user to the issuer's `names`");
+        roles.clear();
+    }
     Ok(Person {
         subject,
         organization,
         name,
         agent,
         team: attribute(issuer.team.as_deref(), sources)?,
-        roles: issuer
-            .roles()
-            .iter()
-            .filter(is_match)
-            .map(|rule| rule.role.clone())
-            .collect(),
+        roles,
     })
 }
 
@@ -104,8 +121,16 @@ pub fn sanitize(text: &str) -> String {
     text.escape_debug().take(QUOTE_CHARS_MAX).collect()
 }
 
-/// Checks the required claims, and returns the organization and the agent.
-fn permitted_agent(issuer: &Issuer, sources: &[Claims]) -> Result<(OrganizationId, AgentId), ClaimError> {
+/// Returns the `sub` claim of a person.
+pub fn subject(sources: &[Claims]) -> Result<String, ClaimError> {
+    let subject = single_value(sources, "sub")?;
+    (subject.len() <= SUBJECT_BYTES_MAX)
+        .then_some(subject)
+        .ok_or(ClaimError::LongSubject)
+}
+
+/// Checks the claims in the issuer's `require`.
+pub fn check_required(issuer: &Issuer, sources: &[Claims]) -> Result<(), ClaimError> {
     for (claim, patterns) in &issuer.require {
         let values = values(sources, claim)?;
         let is_match = |pattern: &String| match pattern.strip_suffix('*') {
@@ -119,6 +144,12 @@ fn permitted_agent(issuer: &Issuer, sources: &[Claims]) -> Result<(OrganizationI
             ));
         }
     }
+    Ok(())
+}
+
+/// Checks the required claims, and returns the organization and the agent.
+fn permitted_agent(issuer: &Issuer, sources: &[Claims]) -> Result<(OrganizationId, AgentId), ClaimError> {
+    check_required(issuer, sources)?;
     let text = render(&issuer.organization, |claim| single_value(sources, claim))?;
     let organization =
         organization_id(&text).map_err(|_| ClaimError::InvalidOrganization(sanitize(&text)))?;
@@ -141,10 +172,9 @@ fn name<T>(
     parse: fn(&str) -> Result<T, IdError>,
 ) -> Result<T, ClaimError> {
     let value = render(template, |claim| single_value(sources, claim))?;
-    let looks_derived = value.rsplit_once("--").is_some_and(|(_, hash)| {
-        hash.len() == NAME_HASH_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
-    });
-    if !looks_derived && let Ok(name) = parse(&value) {
+    if !looks_derived(&value)
+        && let Ok(name) = parse(&value)
+    {
         return Ok(name);
     }
     let is_invalid = |c: char| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_'));
@@ -153,6 +183,12 @@ fn name<T>(
     Ok(parse(&format!(
         "{readable:.NAME_PREFIX_CHARS_MAX$}--{hash:.NAME_HASH_DIGITS$}"
     ))?)
+}
+
+fn looks_derived(name: &str) -> bool {
+    name.rsplit_once("--").is_some_and(|(_, hash)| {
+        hash.len() == NAME_HASH_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
+    })
 }
 
 fn single_value(sources: &[Claims], claim: &str) -> Result<String, ClaimError> {

@@ -52,6 +52,10 @@ pub enum FetchError {
     NoEndpoint(&'static str),
     #[error("the issuer has not sent its keys yet; try again")]
     Pending,
+    #[error(
+        "the token's signing key is unknown, and this node has just fetched the issuer's keys; try again"
+    )]
+    TooSoon,
     #[error("this node cannot read a secret in [[issuer_connections]]; see its log")]
     Secret,
 }
@@ -106,7 +110,11 @@ impl Connections {
         let mut request =
             Request::post(endpoint).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
         let (mut fields, client_id) = (fields.to_vec(), ("client_id", issuer.audience.as_str()));
-        if let Some(secret) = self.secret(&issuer.url, client_secret)? {
+        // Another tenant under the same prefix could name its own endpoint to obtain the secret.
+        let is_listed = self
+            .find(&issuer.url)
+            .is_some_and(|(connection, _)| connection.prefix() == issuer.url.trim_end_matches('/'));
+        if is_listed && let Some(secret) = self.secret(&issuer.url, client_secret)? {
             let encoded = |text: &str| byte_serialize(text.as_bytes()).collect::<String>();
             let pair = format!("{}:{}", encoded(&issuer.audience), encoded(&secret));
             request = request.header(

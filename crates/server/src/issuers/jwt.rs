@@ -41,6 +41,8 @@ pub enum JwtError {
     Expired,
     #[error("the token is not valid yet; check the clocks of the issuer and of this node")]
     NotYetValid,
+    #[error("the token is valid for more than 48 hours; request a shorter lifetime from its issuer")]
+    LongLived,
     #[error("the token's signing key is not among the issuer's keys; get a new token")]
     UnknownKey,
     #[error("the token's signature is invalid")]
@@ -140,7 +142,7 @@ impl<'a> UnverifiedJwt<'a> {
 
 /// Returns whether a bearer credential is meant to be a JWT. Haltgate's own contain no dots.
 pub fn is_jwt(credential: &str) -> bool {
-    credential.starts_with("ey") && credential.contains('.')
+    credential.starts_with("eyJ") && credential.contains('.')
 }
 
 /// Applies the further checks for an ID token (OpenID Connect Core 1.0, section 3.1.3.7).

@@ -24,7 +24,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 /// The time between regular fetches while they fail.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum time between the fetches that requests cause. Anyone can send an unknown key ID.
-const DEMAND_INTERVAL: Duration = Duration::from_secs(10);
+pub const DEMAND_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a request waits for a fetch.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -44,6 +44,10 @@ struct State {
     is_fetching: bool,
     /// The last time at which a request caused a fetch.
     demanded_at: Option<Instant>,
+    /// The key ID that this request asked for.
+    demanded_id: Option<String>,
+    /// The keys that the last successful fetch withdrew.
+    withdrawn: Vec<SigningKey>,
 }
 
 /// A public key of an issuer.
@@ -117,7 +121,7 @@ impl KeyCache {
 
     /// Returns the key with this ID, if the issuer has it. The ID is optional if there is one key.
     pub async fn key(&self, id: Option<&str>) -> Result<Option<SigningKey>, FetchError> {
-        self.find(|state| match (id, state.keys.as_slice()) {
+        self.find(id, |state| match (id, state.keys.as_slice()) {
             (None, [only]) => Some(only.clone()),
             (_, keys) => keys
                 .iter()
@@ -129,23 +133,37 @@ impl KeyCache {
 
     /// Returns the discovery document of a login issuer.
     pub async fn discovery(&self) -> Result<Arc<Discovery>, FetchError> {
-        self.find(|state| state.discovery.clone())
+        self.find(None, |state| state.discovery.clone())
             .await?
             .ok_or(FetchError::Pending)
     }
 
     /// Looks for a value, and again after a fetch if it is missing and the rate limit permits one.
-    async fn find<T>(&self, select: impl Fn(&State) -> Option<T>) -> Result<Option<T>, FetchError> {
+    async fn find<T>(
+        &self,
+        key_id: Option<&str>,
+        select: impl Fn(&State) -> Option<T>,
+    ) -> Result<Option<T>, FetchError> {
         let cached = select(&self.state.borrow());
         if cached.is_some() {
             return Ok(cached);
         }
-        self.state.send_if_modified(State::demand_fetch);
+        let mut is_conclusive = false;
+        self.state.send_if_modified(|state| {
+            let has_started = state.demand_fetch(key_id);
+            // Otherwise, forged key IDs could use up the rate limit and make a new key look invalid.
+            is_conclusive = state.is_fetching || state.is_known_missing(key_id);
+            has_started
+        });
         let mut changes = self.state.subscribe();
         let Ok(Ok(state)) = timeout(WAIT_MAX, changes.wait_for(|state| !state.is_fetching)).await else {
             return Err(FetchError::Pending);
         };
-        state.error.clone().map_or_else(|| Ok(select(&state)), Err)
+        match (&state.error, select(&state)) {
+            (Some(error), _) => Err(error.clone()),
+            (None, None) if !is_conclusive => Err(FetchError::TooSoon),
+            (None, found) => Ok(found),
+        }
     }
 }
 
@@ -157,12 +175,21 @@ impl Drop for KeyCache {
 
 impl State {
     /// Starts a fetch if the rate limit permits one, and returns whether it did.
-    fn demand_fetch(&mut self) -> bool {
+    fn demand_fetch(&mut self, key_id: Option<&str>) -> bool {
         if self.is_fetching || self.demanded_at.is_some_and(|at| at.elapsed() < DEMAND_INTERVAL) {
             return false;
         }
         (self.is_fetching, self.demanded_at) = (true, Some(Instant::now()));
+        self.demanded_id = key_id.map(str::to_owned);
         true
+    }
+
+    fn is_known_missing(&self, key_id: Option<&str>) -> bool {
+        self.demanded_id.as_deref() == key_id
+            || self
+                .withdrawn
+                .iter()
+                .any(|key| key.jwk.common.key_id.as_deref() == key_id)
     }
 
     fn finish_fetch(&mut self, fetched: Fetched) {
@@ -184,7 +211,8 @@ impl State {
                 .unwrap_or_default();
             self.keys.push(SigningKey { jwk, is_withdrawn });
         }
-        for key in previous {
+        self.withdrawn = previous;
+        for key in &self.withdrawn {
             key.is_withdrawn.store(true, Ordering::Release);
         }
     }
@@ -257,7 +285,7 @@ mod tests {
             let (cache, source) = start(published);
             for number in 0..1_000 {
                 let found = cache.key(Some(&number.to_string())).await;
-                assert!(matches!((found, published), (Ok(None), Some(_)) | (Err(_), None)));
+                assert_eq!(matches!(found, Ok(None)), published.is_some() && number < 2);
             }
             assert_eq!(source.lock().fetches, 2);
             source.lock().key_id = Some("b");

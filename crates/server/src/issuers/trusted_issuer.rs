@@ -17,6 +17,9 @@ use crate::issuers::key_cache::{KeyCache, SigningKey};
 
 /// The `grant_type` of the device flow (RFC 8628).
 pub const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
+/// The longest remaining lifetime of a workload's token. A workload can often choose the lifetime,
+/// and a single token cannot be revoked. Some clouds issue tokens for slightly more than a day.
+const LIFETIME_MAX: DurationNs = DurationNs::from_secs(48 * 3_600);
 
 /// An issuer's settings, together with its cached keys.
 #[derive(Clone)]
@@ -55,6 +58,9 @@ pub enum TokenError {
     Jwt(#[from] JwtError),
     #[error(transparent)]
     Claims(#[from] ClaimError),
+    /// The issuer has authenticated a person who lacks the required claims.
+    #[error("{reason}")]
+    Excluded { subject: String, reason: ClaimError },
     #[error("the userinfo response describes a different user than the ID token")]
     UserinfoSubject,
     #[error("the issuer returned no ID token; permit the scope openid for this client")]
@@ -124,6 +130,9 @@ impl TrustedIssuer {
         token: &UnverifiedJwt<'_>,
         grace: DurationNs,
     ) -> Result<WorkloadToken, TokenError> {
+        if token.expires_at > SystemClock::default().now().plus(LIFETIME_MAX) {
+            return Err(JwtError::LongLived.into());
+        }
         let (verified, key) = self.verify(token, grace).await?;
         let (identity, attribution) = claims::workload(&self.settings, &[verified])?;
         Ok(WorkloadToken {
@@ -141,7 +150,10 @@ impl TrustedIssuer {
     /// Returns the URL at which a browser starts to sign in.
     pub async fn authorization_endpoint(&self) -> Result<String, FetchError> {
         let endpoint = self.keys.discovery().await?.authorization_endpoint.clone();
-        let is_web = |url: &String| url.starts_with("https://") || url.starts_with("http://");
+        let is_web = |url: &String| {
+            url.starts_with("https://")
+                || (url.starts_with("http://") && self.settings.url.starts_with("http://"))
+        };
         endpoint
             .filter(is_web)
             .ok_or(FetchError::NoEndpoint("authorization_endpoint"))
@@ -219,6 +231,12 @@ impl TrustedIssuer {
             }
             sources.push(userinfo);
         }
+        let subject = claims::subject(&sources)?;
+        claims::check_required(&self.settings, &sources).map_err(|reason| match reason {
+            // The userinfo response alone may lack a claim that the user has.
+            ClaimError::Missing(_) if tokens.id_token.is_none() => TokenError::Claims(reason),
+            _ => TokenError::Excluded { subject, reason },
+        })?;
         Ok(claims::person(&self.settings, &sources)?)
     }
 

@@ -100,11 +100,13 @@ impl FairQueues {
     /// - Nodes and cluster-wide users never wait.
     /// - A user of an organization waits only in that user's own queue, so a halt does not wait for
     ///   another user's expensive requests.
-    /// - An agent waits in both its own queue and its organization's queue.
+    /// - An agent or a member waits in both its own queue and its organization's queue.
     pub fn for_caller(&self, caller: &Caller) -> FairQueue {
         match &caller.identity {
             Ok(identity) if identity.organization().is_none() && !caller.is_agent() => FairQueue::default(),
-            Ok(_) if !caller.is_agent() => self.for_key(&QuotaKey::new(None, &caller.quota_key.name())),
+            Ok(identity) if !caller.is_agent() && !identity.is_member() => {
+                self.for_key(&QuotaKey::new(None, &caller.quota_key.name()))
+            }
             Ok(_) | Err(_) => self.for_key(&caller.quota_key),
         }
     }

@@ -64,6 +64,11 @@ impl<K: Hash + Eq, V: Clone> BoundedMap<K, V> {
         Some(known.entry(key, value).clone())
     }
 
+    pub fn remove(&self, key: &K) -> Option<V> {
+        let mut known = self.0.lock();
+        known.young.remove(key).or_else(|| known.old.remove(key))
+    }
+
     pub fn insert(&self, key: K, value: V) {
         let initial = value.clone();
         *self.0.lock().entry(key, initial) = value;

@@ -69,9 +69,10 @@ impl DiskShare {
         let Some(allowance) = allowance else {
             return Ok(WritePermission::Propose);
         };
+        let is_member = command.by().is_some_and(|by| by.is_member());
         let is_exempt = match command {
             // A user must be able to sign in to the console in order to engage the kill switch.
-            Command::OpenConsole(_) => true,
+            Command::OpenConsole(_) => !is_member,
             // A rejected check-in would pause the detector's scope.
             Command::CheckIn(_) => true,
             // A detector runs unattended, so it may exceed the share only to stop a running scope.
@@ -85,6 +86,10 @@ impl DiskShare {
         let (rows, now) = (self.cluster.node.reader().cached(), self.now());
         let usage = rows.get::<AuditUsage>(organization).map_err(storage_error)?;
         let usage = usage.unwrap_or_default().on_day_of(now);
+        // Members must leave a part of the share to the organization's operators.
+        if is_member && usage.users >= allowance / 2 {
+            return Err(self.refuse(organization, "members"));
+        }
         if !command.is_agent_request() {
             return match usage.users < allowance {
                 true => Ok(WritePermission::Propose),

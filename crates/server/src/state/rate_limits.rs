@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use haltgate_cluster::{Permit, QuotaKey, QuotaPool};
-use haltgate_decision::{OrganizationId, SessionId};
+use haltgate_decision::{Keyword, OrganizationId, SessionId};
 use haltgate_wire::RpcError;
 use haltgate_wire::rpc::Rpc;
 
@@ -35,8 +35,14 @@ const ERRORS_PER_SECOND: u32 = 100;
 /// Each of them causes a lookup on the leader, so the limit protects the leader as well as slowing
 /// brute-force attacks.
 const UNKNOWN_CREDENTIALS_PER_SECOND: u32 = 10;
-/// The sign-in requests per second from one client network. Each causes a request to an issuer.
+/// The sign-in requests per second that one client may send to an issuer, and the sign-ins per
+/// second that one issuer may write to the log.
 const SIGN_INS_PER_SECOND: u32 = 20;
+/// How far an issuer may run ahead of that rate.
+const ISSUER_BURST: Duration = Duration::from_secs(10);
+/// The sustained interval between the sign-ins of one user, and how far a user may run ahead of it.
+const SECONDS_PER_USER_SIGN_IN: usize = 10;
+const USER_BURST: Duration = Duration::from_secs(1_200);
 
 /// The rate limiters and the load shedder of a node.
 pub struct RateLimits {
@@ -46,6 +52,8 @@ pub struct RateLimits {
     errors: RateLimiter<QuotaKey>,
     unknown_credentials: RateLimiter<Arc<str>>,
     sign_ins: RateLimiter<Arc<str>>,
+    issuer_writes: RateLimiter<(Keyword, bool)>,
+    user_writes: RateLimiter<(Keyword, String)>,
     parsed_params: Arc<QuotaPool>,
     metrics: Arc<Metrics>,
 }
@@ -59,6 +67,8 @@ impl RateLimits {
             errors: RateLimiter::new(ERRORS_PER_SECOND),
             unknown_credentials: RateLimiter::new(UNKNOWN_CREDENTIALS_PER_SECOND),
             sign_ins: RateLimiter::new(SIGN_INS_PER_SECOND),
+            issuer_writes: RateLimiter::new(SIGN_INS_PER_SECOND),
+            user_writes: RateLimiter::new(1),
             parsed_params: pools.create("argument_memory", PARSED_PARAMS_BYTES_MAX),
             metrics,
         }
@@ -109,12 +119,36 @@ impl RateLimits {
         taken.map_err(|wait| self.refuse("unknown_keys", subject, wait))
     }
 
-    /// Waits until the client's network may send a sign-in request. The caller must limit the number
+    /// Waits until a client may send a sign-in request. The caller must limit the number
     /// of requests that wait.
-    pub async fn wait_for_sign_in(&self, connection: &Caller) {
-        let (key, now) = (connection.quota_key.name(), Instant::now());
+    pub async fn wait_for_sign_in(&self, client: &QuotaKey) {
+        let (key, now) = (client.name(), Instant::now());
         self.sign_ins.spend(Arc::clone(&key), 1, now);
         tokio::time::sleep(self.sign_ins.debt(key, now)).await;
+    }
+
+    /// Charges the log entry of a sign-in to the user and to the issuer. The users who can engage
+    /// the kill switch have a separate limit, which the others cannot use up.
+    pub fn check_sign_in_write(
+        &self,
+        issuer: &Keyword,
+        subject: &str,
+        can_halt: bool,
+    ) -> Result<(), RpcError> {
+        let (user, now) = ((issuer.clone(), subject.to_owned()), Instant::now());
+        if let Some(wait) = self.user_writes.debt(user.clone(), now).checked_sub(USER_BURST) {
+            return Err(self.refuse("logins", "the sign-ins of this user", wait));
+        }
+        if let Some(wait) = self
+            .issuer_writes
+            .debt((issuer.clone(), can_halt), now)
+            .checked_sub(ISSUER_BURST)
+        {
+            return Err(self.refuse("logins", "the sign-ins with this issuer", wait));
+        }
+        self.user_writes.spend(user, SECONDS_PER_USER_SIGN_IN, now);
+        self.issuer_writes.spend((issuer.clone(), can_halt), 1, now);
+        Ok(())
     }
 
     /// Counts a client error, and waits if the caller causes too many (tarpitting). The wait ends

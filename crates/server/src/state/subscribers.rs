@@ -191,11 +191,11 @@ impl Subscribers {
         }
     }
 
-    /// Wakes every stream without a change, which makes it check its caller's credential.
-    pub async fn wake_all(&self) {
+    /// Wakes the streams of some callers without a change, which makes them check their credential.
+    pub async fn wake(&self, is_selected: impl Fn(&Caller) -> bool) {
         let inboxes = Vec::from_iter(self.inboxes.lock().values().cloned());
         for batch in inboxes.chunks(WAKE_BATCH) {
-            for inbox in batch {
+            for inbox in batch.iter().filter(|inbox| is_selected(&inbox.caller)) {
                 inbox.wake.notify_one();
             }
             tokio::task::yield_now().await;

@@ -55,6 +55,9 @@ pub async fn pre_exec(
     let started = Instant::now();
     let applied_at_start = state.node.progress().applied_index;
     state.emergency.check()?;
+    if message.model_call.is_some() {
+        state.admission.check_may_start(&ctx.caller)?;
+    }
     // Check the size first, so that an oversized request reserves no memory.
     haltgate_wire::agent::check_params_size(&message.params_json)?;
     let _memory = state

@@ -112,6 +112,7 @@ async fn every_endpoint_is_documented_and_enforces_token_limits() {
         Rpc::AccountSignOut,
         Rpc::ApprovalsDecide,
         Rpc::TokensIssue,
+        Rpc::IssuersSet,
         Rpc::CredentialsIssue,
         Rpc::CredentialsOpenConsole,
         Rpc::CredentialsLeaveConsole,

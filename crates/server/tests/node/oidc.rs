@@ -633,7 +633,15 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
 
     provider.behavior.send_replace(Behavior::Hangs);
     provider.trust(&node, "hangs", "hangs").await;
-    let pending = (0..72).map(|_| get(&node, Browser::default(), "/console/oidc?issuer=hangs"));
+    let pending = (0..72).map(|_| {
+        request(
+            &node,
+            Browser::default(),
+            "POST /v1/oauth/device",
+            "",
+            "issuer=hangs",
+        )
+    });
     let mut pending: FuturesUnordered<_> = pending.collect();
     // The node limits concurrent requests to the provider. One client address may use only a part
     // of that capacity, so some of these logins are rejected immediately.
@@ -652,6 +660,6 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
     let mut pages: Vec<Page> = pending.collect().await;
     pages.retain(|page| !page.text.contains("reached the limit"));
     assert!(pages.len() >= 32, "only {} logins were admitted", pages.len());
-    assert!(pages.iter().any(|page| page.status == 303));
+    assert!(pages.iter().any(|page| page.text.contains("has no device_")));
     node.stop().await;
 }

@@ -47,6 +47,14 @@ haltgate_decision::stored! {
         9 for_console: bool,
     }
 
+    /// Records that a person's verified ID token no longer has the claims that the issuer requires.
+    pub struct SuspendUser {
+        /// The issuer whose settings the node used.
+        0 issuer: IssuerRef,
+        /// The `sub` claim.
+        1 subject: String,
+    }
+
     /// Issues a personal key.
     pub struct IssuePersonalKey {
         /// The user, who presented a login or a console session that derives from a sign-in.

@@ -19,9 +19,9 @@ impl Check<'_> {
             (Key::Issuer(name), _) => exists(Key::IssuerState(name.clone())),
             (Key::IssuerState(name), _) => exists(Key::Issuer(name.clone())),
             (Key::User(id), Row::User(user)) => {
-                user.identities.first() == Some(id)
+                user.id() == *id
                     && user
-                        .identities
+                        .revocation_keys()
                         .iter()
                         .all(|identity| exists(Key::UserIndex(identity.clone(), id.clone())))
             }
@@ -30,7 +30,7 @@ impl Check<'_> {
             }
             (Key::UserIndex(identity, id), _) => self
                 .find_user(id)
-                .is_some_and(|user| user.identities.contains(identity)),
+                .is_some_and(|user| user.revocation_keys().contains(identity)),
             (Key::UserCredentialIndex(_, id) | Key::PersonalKeyIndex(_, id), _) => {
                 exists(Key::Credential(id.clone()))
             }

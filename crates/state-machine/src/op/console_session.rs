@@ -57,7 +57,11 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyRe
     }
     if let Some(user) = user {
         let credential = Credential {
-            console: Some(console),
+            // The user's current identities apply instead.
+            console: Some(ConsoleSession {
+                revocation_keys: Vec::new(),
+                ..console
+            }),
             ..user::new_credential(ctx, &user, false, command.secret, expires_at)
         };
         user::insert_evicting(ctx, &command.id, credential)?;

@@ -40,10 +40,19 @@ fn set(ctx: &mut ApplyContext<'_>, command: &SetIssuer, issuer: &Issuer) -> Appl
     let name = &command.name;
     let old = ctx.rows.get::<Issuer>(name)?;
     if old.as_ref() == Some(issuer) {
+        // An admin withdraws a proposal by setting the current settings again.
+        if ctx
+            .rows
+            .get::<IssuerProposal>(name)?
+            .is_some_and(|first| first.requested.by == command.by.name)
+        {
+            remove_proposal(ctx, name)?;
+            return Ok(Reply::Done(record(ctx, command, Kind::IssuerSet, issuer)));
+        }
         return Ok(Reply::Done(ctx.position(0)));
     }
     check_others(ctx, name, issuer)?;
-    // The deletion of an earlier issuer with this name would cancel the actions of the new users.
+    // An earlier change is still canceling pending actions, and would cancel new ones too.
     if ctx
         .rows
         .read(&Key::UnfinishedRevocation(pending_actions::issuer_key(name)))?
@@ -123,9 +132,13 @@ fn save(
         trusted_since: ctx.cluster.halt_epoch,
         sign_in_interval: issuer.login.as_ref().map(|login| login.sign_in_interval),
         users: 0,
+        claims_changed_at: ctx.cluster.halt_epoch,
     };
     if let Some((old, old_state)) = old.zip(ctx.rows.get::<IssuerState>(name)?) {
         state.users = old_state.users;
+        if issuer.requires_no_more_than(old) && (&issuer.agent, &issuer.team) == (&old.agent, &old.team) {
+            state.claims_changed_at = old_state.claims_changed_at;
+        }
         if issuer.only_widens(old) {
             state.revision = old_state.revision;
         }
@@ -133,6 +146,11 @@ fn save(
             == (&old.url, &old.keys_url, &old.organization)
         {
             state.trusted_since = old_state.trusted_since;
+        }
+        if state.trusted_since != old_state.trusted_since
+            || old.roles().iter().any(|rule| !issuer.roles().contains(rule))
+        {
+            revocation::cancel_pending_actions(ctx, &pending_actions::issuer_key(name))?;
         }
     }
     ctx.save(Record::new(name.clone(), state));

@@ -32,7 +32,7 @@ use crate::row::{
 use crate::scope::{GuardScope, RunId, Scope};
 use crate::session_lookup;
 use crate::step::counters_and_breaker::trip;
-use crate::step::{balances, run_limits, runs, session};
+use crate::step::{balances, run_limits, runs, session, user};
 
 /// Registers a session. `resume`, `reuse` and `open` each return the session's ID, its effective
 /// guard and the sequence number of the audit entry, which is 0 if none was written.
@@ -69,7 +69,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRes
             let (session, mut guard, mut sequence) = match (&register.resume, found) {
                 (Some(id), _) => resume(ctx, register, id)?,
                 (None, Some(session)) => reuse(ctx, register, session)?,
-                (None, None) => open(ctx, register, None)?,
+                (None, None) => user::with_session_quota(ctx, by, |ctx| open(ctx, register, None))?,
             };
             if let Some(run) = session_lookup::run_id(register).filter(|_| !limits.is_empty()) {
                 run_limits::write(ctx, &run, limits)?;

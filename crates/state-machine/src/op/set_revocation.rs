@@ -57,7 +57,11 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> Appl
 
 fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     let users = user::with_identity(ctx, &command.revocation_key)?;
-    check_users(ctx, command, &users)?;
+    if let Some(own) = ctx.rows.sign_in_of(&command.by)?
+        && users.iter().any(|user| user.id() == own.member)
+    {
+        return Err(PreconditionError::SelfRevocation.into());
+    }
     let existing = ctx.rows.get::<Revoked>(&command.revocation_key)?;
     let (owner, caller) = (existing.as_ref().map(Revoked::owner), Owner::of(&command.by));
     // INVARIANT: revoking again never removes the requirement that two users reinstate. Revoking
@@ -94,11 +98,8 @@ fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     ctx.save(Record::new(command.revocation_key.clone(), revoked));
     pending_actions::forget(ctx, &PendingAction::Reinstatement(command.revocation_key.clone()))?;
     revocation::cancel_pending_actions(ctx, &command.revocation_key)?;
-    for member in users.iter().map(User::id) {
-        user::end_credentials(ctx, &member, |_| true)?;
-        if member != command.revocation_key {
-            revocation::cancel_pending_actions(ctx, &member)?;
-        }
+    for user in users {
+        revoke_user(ctx, caller, user)?;
     }
     ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);
     if command.quorum_checked_at.is_some() {
@@ -107,17 +108,17 @@ fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     record(ctx, command, Kind::IdentityRevoked).map(Reply::Done)
 }
 
-/// Checks that the caller may revoke these users. Each loses all identities together.
-fn check_users(ctx: &mut ApplyContext<'_>, command: &SetRevocation, users: &[User]) -> ApplyResult<()> {
-    for user in users {
-        if ctx
-            .rows
-            .sign_in_of(&command.by)?
-            .is_some_and(|own| own.member == user.id())
-        {
-            return Err(PreconditionError::SelfRevocation.into());
-        }
-        ctx.check_owner(&command.by, user.owner(), user.id())?;
+/// Ends a user's credentials and pending actions. An organization cannot end cluster-wide roles.
+fn revoke_user(ctx: &mut ApplyContext<'_>, caller: Owner, mut user: User) -> ApplyResult<()> {
+    let member = user.id();
+    if caller >= user.owner() {
+        user::end_credentials(ctx, &member, |_| true)?;
+        revocation::cancel_pending_actions(ctx, &pending_actions::user_key(&member))?;
+    } else {
+        user::end_credentials(ctx, &member, |found| found.is_personal_key())?;
+        revocation::cancel_pending_actions(ctx, &member)?;
+        user.keep_only_cluster_roles();
+        user::save(ctx, user)?;
     }
     Ok(())
 }

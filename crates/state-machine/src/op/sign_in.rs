@@ -3,10 +3,14 @@
 //! INVARIANT: a sign-in writes only users and credentials. Sessions, balances and stops belong to
 //! the user's name, which stays the same even if the identity provider reports another one.
 
+use std::collections::BTreeSet;
+
 use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::Timestamp;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{IssuePersonalKey, SignIn, SignOut};
+use crate::command::{IssuePersonalKey, SignIn, SignOut, SuspendUser};
+use crate::credential_check::is_issuer_current;
 use crate::row::issuer::LoginSettings;
 use crate::row::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::reply::{Issued, Reply};
@@ -15,7 +19,7 @@ use crate::row::{
     CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, ConsoleSession,
     Credential, Fault, Issuer, IssuerState, Read as _, Record, Requester, Revoked, Subject, User,
 };
-use crate::step::{credential, user};
+use crate::step::{credential, pending_actions, revocation, user};
 
 /// Records a sign-in, and creates its login or console link.
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SignIn) -> ApplyResult {
@@ -37,7 +41,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SignIn) -> ApplyResult
         Some(pin) => Some(ctx.require::<User>(&pin.user)?.row),
         None => None,
     };
-    let new = resolve(ctx, command, login, subject, pinned.as_ref());
+    let mut new = resolve(ctx, command, login, subject, pinned.as_ref());
     let can_grant = |role: &String| login.roles.iter().any(|rule| rule.role == *role);
     if !issuer.permits_organization(&command.organization) || !command.roles.iter().all(can_grant) {
         return Err(ctx.permission_denied(&new.member(), exceeds_issuer()));
@@ -46,17 +50,11 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SignIn) -> ApplyResult
     if !may_have_name(ctx, command, login, &new, old.as_ref())? {
         return Err(ctx.permission_denied(&new.member(), AccessError::NameTaken(new.id())));
     }
-    // Earlier identities count too, so that leaving a group does not lift a revocation.
-    for identity in pinned
-        .iter()
-        .chain(&old)
-        .chain([&new])
-        .flat_map(|user| &user.identities)
-    {
-        if ctx.rows.get::<Revoked>(identity)?.is_some() {
-            return Err(ctx.permission_denied(&new.member(), AccessError::UserRevoked(identity.clone())));
-        }
+    let earlier = Vec::from_iter(pinned.iter().chain(&old));
+    if login.roles.is_empty() {
+        check_no_issuer_with_roles(ctx, &earlier, &new)?;
     }
+    apply_revocations(ctx, &earlier, &mut new)?;
     // The command is retried with the same ID if its reply was lost.
     if let Some(existing) = ctx.rows.get::<Credential>(&command.id)?
         && existing.secret == command.secret
@@ -120,6 +118,9 @@ fn resolve(
             .chain(roles)
             .collect(),
         signed_in_at: ctx.now(),
+        sign_in_due: ctx.now().plus(login.sign_in_interval),
+        removed_identities: BTreeSet::new(),
+        daily_sessions: pinned.map_or((0, 0), |pinned| pinned.daily_sessions),
     }
 }
 
@@ -150,6 +151,47 @@ fn may_have_name(
     Ok(true)
 }
 
+/// Refuses to change the users of an issuer that grants roles. One admin can add an issuer without
+/// roles, and could otherwise rename those users with it.
+fn check_no_issuer_with_roles(ctx: &mut ApplyContext<'_>, earlier: &[&User], new: &User) -> ApplyResult<()> {
+    for name in earlier
+        .iter()
+        .map(|user| &user.issuer.name)
+        .filter(|name| **name != new.issuer.name)
+    {
+        if ctx
+            .rows
+            .get::<Issuer>(name)?
+            .is_some_and(|issuer| !issuer.roles().is_empty())
+        {
+            return Err(ctx.permission_denied(&new.member(), AccessError::OtherIssuer(name.clone())));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a revoked user. Earlier identities count too, so that leaving a group does not help.
+///
+/// INVARIANT: an organization's revocation never blocks a cluster-wide role. The user signs in
+/// without any identity in the organization instead.
+fn apply_revocations(ctx: &mut ApplyContext<'_>, earlier: &[&User], new: &mut User) -> ApplyResult<()> {
+    let mut identities = new.identities.clone();
+    for user in earlier {
+        identities.extend(user.revocation_keys());
+    }
+    for identity in identities {
+        let Some(revoked) = ctx.rows.get::<Revoked>(&identity)? else {
+            continue;
+        };
+        if revoked.owner() >= new.owner() {
+            return Err(ctx.permission_denied(&new.member(), AccessError::UserRevoked(identity)));
+        }
+        new.keep_only_cluster_roles();
+        new.removed_identities.insert(identity);
+    }
+    Ok(())
+}
+
 /// Ends the credentials that must not outlive a sign-in, and moves personal keys to the new team.
 ///
 /// INVARIANT: a credential never gets the roles from a sign-in with another subject or issuer.
@@ -166,6 +208,7 @@ fn update_credentials(
         .any(|identity| !new.identities.contains(identity));
     user::end_credentials(ctx, &new.id(), |found| {
         is_replaced
+            || (found.is_personal_key() && !new.is_member())
             || (loses_role && !found.is_personal_key())
             || found.user.as_ref().is_some_and(|origin| !state.accepts(origin))
     })?;
@@ -240,7 +283,7 @@ fn create_credential(
 
 /// Issues a personal key. It needs no signature, because an admin has signed the issuer.
 pub(crate) fn issue_key(ctx: &mut ApplyContext<'_>, command: &IssuePersonalKey) -> ApplyResult {
-    let Some(user) = user::of_caller(ctx, &command.by)? else {
+    let Some(user) = user::of_caller(ctx, &command.by)?.filter(User::is_member) else {
         return Err(ctx.permission_denied(&command.by, AccessError::NotSignedIn));
     };
     if !(CREDENTIAL_TTL_MIN..=CREDENTIAL_TTL_MAX).contains(&command.valid_for) {
@@ -283,6 +326,28 @@ pub(crate) fn sign_out(ctx: &mut ApplyContext<'_>, command: &SignOut) -> ApplyRe
     let presented = ctx.require::<Credential>(id)?;
     credential::remove(ctx, presented)?;
     let sequence = ctx.record(entry(ctx, Kind::SignedOut, &user));
+    Ok(Reply::Done(ctx.position(sequence)))
+}
+
+/// Suspends a user that the issuer no longer permits. Repeating this command has no effect.
+pub(crate) fn suspend(ctx: &mut ApplyContext<'_>, command: &SuspendUser) -> ApplyResult {
+    let mut sequence = 0;
+    if is_issuer_current(&*ctx.rows, &command.issuer)?
+        && let Some(issuer) = ctx.rows.get::<Issuer>(&command.issuer.name)?
+        && let Some(pin) = ctx
+            .rows
+            .get::<Subject>(&Subject::id(&issuer.url, &command.subject))?
+        && let Some(user) = ctx.rows.get::<User>(&pin.user)?
+        && user.issuer.name == command.issuer.name
+        && user.sign_in_due != Timestamp::ZERO
+    {
+        user::suspend(ctx, &pin.user)?;
+        revocation::cancel_pending_actions(ctx, &pending_actions::user_key(&pin.user))?;
+        sequence = ctx.record(Entry {
+            reason: "the claims no longer satisfy the issuer".to_owned(),
+            ..entry(ctx, Kind::SignedOut, &user)
+        });
+    }
     Ok(Reply::Done(ctx.position(sequence)))
 }
 

@@ -88,6 +88,9 @@ haltgate_decision::stored! {
         2 sign_in_interval: Option<DurationNs>,
         /// The number of users that the issuer has created.
         3 users: u32,
+        /// The last revision that narrowed `require` or changed `agent` or `team`. Personal keys are
+        /// suspended until their user has signed in with it or a later one.
+        4 claims_changed_at: u64,
     }
 
     /// A change that waits for a second admin.
@@ -173,10 +176,13 @@ impl Issuer {
 
     /// Returns whether replacing `old` with these settings could give anyone a role.
     pub fn needs_second_admin(&self, old: Option<&Self>) -> bool {
+        // A proxy chooses the tool calls on other admins' machines, so one admin can only remove it.
+        let has_no_proxy = self.login.as_ref().is_none_or(|login| login.proxy_url.is_none());
         let rest = |issuer: &Self| {
             let mut rest = issuer.clone();
             if let Some(login) = &mut rest.login {
-                (login.roles, login.proxy_url) = (Vec::new(), None);
+                login.roles.clear();
+                login.proxy_url.take_if(|_| has_no_proxy);
             }
             rest
         };
@@ -197,10 +203,14 @@ impl Issuer {
         };
         mapping(self) == mapping(old)
             && is_subset(old.roles(), self.roles())
-            && self
-                .require
-                .iter()
-                .all(|(claim, values)| old.require.get(claim).is_some_and(|old| is_subset(old, values)))
+            && self.requires_no_more_than(old)
+    }
+
+    /// Returns whether all claims that satisfy the `require` of `old` also satisfy this one.
+    pub(crate) fn requires_no_more_than(&self, old: &Self) -> bool {
+        self.require
+            .iter()
+            .all(|(claim, values)| old.require.get(claim).is_some_and(|old| is_subset(old, values)))
     }
 
     /// Returns whether the organization has the literal start and end of the template.

@@ -156,6 +156,8 @@ haltgate_decision::stored! {
         234 NotSignedIn,
         #[error("this command: it requires another role or another kind of credential")]
         235 SignInLimits,
+        #[error("signing in with this issuer: the user belongs to the issuer {0}; sign in with that one")]
+        236 OtherIssuer(Keyword),
     }
 
     /// The reason why an admin command has no valid proof that its user signed it.
@@ -539,6 +541,8 @@ haltgate_decision::stored! {
         232 TooManyUsers(Keyword, u32),
         #[error("you have reached the limit of {0} personal keys; revoke one with `haltgate access api-key revoke`")]
         233 TooManyPersonalKeys(usize),
+        #[error("your personal keys have opened {0} sessions today (UTC), which is the limit; continue an open session, or ask an operator for an API key")]
+        234 TooManyDailySessions(u32),
     }
 }
 

@@ -3,6 +3,8 @@
 //! A user's ID is the *member identity*, `org/ORG/member/NAME`. Budgets and stops belong to the
 //! name, so users are never deleted: another subject could otherwise take the name.
 
+use std::collections::BTreeSet;
+
 use haltgate_decision::{
     AgentId, AttributeValue, Attribution, Digest, DurationNs, OrganizationId, Timestamp,
 };
@@ -16,6 +18,9 @@ pub const USERS_MAX: u32 = 100_000;
 pub const LOGINS_MAX: usize = 16;
 /// The maximum number of personal keys per user. One command may have to change all of them.
 pub const PERSONAL_KEYS_MAX: usize = 16;
+/// The maximum number of sessions that a user's personal keys can open per UTC day. Users share an
+/// agent, and one of them must not use up its sessions and runs.
+pub const DAILY_SESSIONS_MAX: u32 = 2_000;
 /// The longest lifetime of a login.
 pub const LOGIN_TTL: DurationNs = DurationNs::from_secs(3600);
 
@@ -34,10 +39,17 @@ haltgate_decision::stored! {
         4 agent: AgentId,
         /// The user's team.
         5 team: Option<AttributeValue>,
-        /// The member identity, followed by one identity for each role.
+        /// The member identity, followed by one identity for each role. If the organization has
+        /// revoked the user, only the cluster-wide ones remain.
         6 identities: Vec<String>,
-        /// The log time of the sign-in, or zero if the cluster has been restored since.
+        /// The log time of the sign-in.
         7 signed_in_at: Timestamp,
+        /// The end of the sign-in interval that applied then, or zero if the user is suspended.
+        8 sign_in_due: Timestamp,
+        /// The identities that the organization's revocation has removed from `identities`.
+        9 removed_identities: BTreeSet<String>,
+        /// The number of days from the Unix epoch to a day, and the sessions opened on that day.
+        10 daily_sessions: (u64, u32),
     }
 
     /// Pins an account at an identity provider to a user.
@@ -84,7 +96,34 @@ impl User {
         }
     }
 
-    /// Returns the party that may revoke the user, which is the cluster if any role is cluster-wide.
+    /// Removes the user's identities in the organization.
+    pub(crate) fn keep_only_cluster_roles(&mut self) {
+        self.removed_identities.extend(
+            self.identities
+                .iter()
+                .filter(|identity| Owner::of_identity(identity) != Owner::Cluster)
+                .cloned(),
+        );
+        self.identities
+            .retain(|identity| Owner::of_identity(identity) == Owner::Cluster);
+    }
+
+    /// Returns whether the user may act as a member, which personal keys require.
+    pub(crate) fn is_member(&self) -> bool {
+        self.identities.contains(&self.id())
+    }
+
+    /// Returns the identities under which the user can be revoked.
+    pub(crate) fn revocation_keys(&self) -> BTreeSet<String> {
+        self.identities
+            .iter()
+            .chain(&self.removed_identities)
+            .cloned()
+            .chain([self.id()])
+            .collect()
+    }
+
+    /// Returns the party that may end all access of the user: the cluster, if a role is cluster-wide.
     pub(crate) fn owner(&self) -> Owner {
         let owners = self
             .identities

@@ -148,7 +148,8 @@ pub(crate) fn insert_for_user(
     ctx.schedule(credential.expires_at, Timer::CredentialExpiry(id.clone()));
     if credential.console.is_some() {
         ctx.put_key(Key::ConsoleIndex(credential.holder.name.clone(), id.clone()));
-        pending_actions::record(ctx, PendingAction::ConsoleSession(id.clone()), &credential.holder)?;
+        let user = Principal::cluster_wide(pending_actions::user_key(&credential.holder.name));
+        pending_actions::record(ctx, PendingAction::ConsoleSession(id.clone()), &user)?;
     }
     for key in user_index_keys(id, &credential) {
         ctx.put_key(key);

@@ -43,9 +43,20 @@ pub(crate) fn add_user(
 fn keys_of(ctx: &ApplyContext<'_>, by: &Principal) -> Result<Vec<String>, Fault> {
     let mut keys = Vec::from_iter(by.revocation_keys().cloned());
     if let Some(origin) = ctx.rows.sign_in_of(by)? {
-        keys.extend([issuer_key(&origin.issuer.name), origin.member]);
+        keys.extend([
+            issuer_key(&origin.issuer.name),
+            user_key(&origin.member),
+            origin.member,
+        ]);
+        // An organization must not be able to cancel the actions of a cluster-wide role.
+        keys.retain(|key| by.organization.is_some() || !key.starts_with("org/"));
     }
     Ok(keys)
+}
+
+/// Returns the key under which the actions of a user are indexed, in all of the user's roles.
+pub(crate) fn user_key(member: &str) -> String {
+    format!("user/{member}")
 }
 
 /// Returns the key under which the actions of all users of an issuer are indexed.

@@ -2,10 +2,11 @@
 
 use haltgate_decision::{CredentialId, Digest, Timestamp};
 
-use crate::apply_context::ApplyContext;
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::principal::Principal;
 use crate::row::key::user_credential_range;
-use crate::row::user::{LOGINS_MAX, UserCredential};
+use crate::row::refusal::PreconditionError;
+use crate::row::user::{DAILY_SESSIONS_MAX, LOGINS_MAX, UserCredential};
 use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Read as _, Record, User};
 use crate::step::credential;
 
@@ -35,14 +36,15 @@ pub(crate) fn save(ctx: &mut ApplyContext<'_>, user: User) -> Result<(), Fault> 
     let old = ctx
         .rows
         .get::<User>(&id)?
-        .map(|old| old.identities)
+        .map(|old| old.revocation_keys())
         .unwrap_or_default();
-    if old != user.identities {
+    let new = user.revocation_keys();
+    if old != new {
         for identity in old {
             ctx.delete_key(Key::UserIndex(identity, id.clone()));
         }
-        for identity in &user.identities {
-            ctx.put_key(Key::UserIndex(identity.clone(), id.clone()));
+        for identity in new {
+            ctx.put_key(Key::UserIndex(identity, id.clone()));
         }
     }
     ctx.save(Record::new(id, user));
@@ -77,6 +79,15 @@ pub(crate) fn end_credentials(
         }
     }
     Ok(())
+}
+
+/// Ends a user's logins and console sessions, and suspends personal keys until the next sign-in.
+pub(crate) fn suspend(ctx: &mut ApplyContext<'_>, member: &str) -> Result<(), Fault> {
+    let id = member.to_owned();
+    let mut user = ctx.require::<User>(&id)?;
+    user.sign_in_due = Timestamp::ZERO;
+    ctx.save(user);
+    end_credentials(ctx, member, |found| !found.is_personal_key())
 }
 
 /// Returns a new personal key or login of a user.
@@ -130,4 +141,31 @@ pub(crate) fn insert_evicting(
         credential::remove(ctx, oldest)?;
     }
     credential::insert_for_user(ctx, id, new)
+}
+
+/// Runs `open`, which opens a session. If the caller's credential is a personal key or was delegated
+/// from one, the session counts toward [`DAILY_SESSIONS_MAX`].
+pub(crate) fn with_session_quota<'t, T>(
+    ctx: &mut ApplyContext<'t>,
+    by: &Principal,
+    open: impl FnOnce(&mut ApplyContext<'t>) -> ApplyResult<T>,
+) -> ApplyResult<T> {
+    let (mut next, mut origin) = (by.attribution().user.as_ref().and(by.credential.clone()), None);
+    while let Some(id) = next {
+        let found = ctx.require::<Credential>(&id)?.row;
+        next = found.issuing_key().cloned();
+        origin = found.user;
+    }
+    let Some(origin) = origin else { return open(ctx) };
+    let mut user = ctx.require::<User>(&origin.member)?;
+    let today = ctx.now().since(Timestamp::ZERO).secs() / 86_400;
+    let (day, count) = user.daily_sessions;
+    let count = if day == today { count } else { 0 };
+    if count >= DAILY_SESSIONS_MAX {
+        return Err(PreconditionError::TooManyDailySessions(DAILY_SESSIONS_MAX).into());
+    }
+    let opened = open(ctx)?;
+    user.daily_sessions = (today, count.saturating_add(1));
+    ctx.save(user);
+    Ok(opened)
 }

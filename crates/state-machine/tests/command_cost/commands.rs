@@ -49,6 +49,7 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         | Command::ForgetAnswer(_)
         | Command::SignIn(_)
         | Command::SignOut(_)
+        | Command::SuspendUser(_)
         | Command::IssuePersonalKey(_)
         | Command::RequireCheckIn(_)
         | Command::OpenConsole(_)

@@ -299,6 +299,7 @@ fn kind(command: &Command) -> &'static str {
         Command::SetIssuer(_) => "SetIssuer",
         Command::SignIn(_) => "SignIn",
         Command::SignOut(_) => "SignOut",
+        Command::SuspendUser(_) => "SuspendUser",
         Command::IssuePersonalKey(_) => "IssuePersonalKey",
     }
 }

@@ -71,8 +71,23 @@ pub fn run(summary: AuditSession, state: Option<SessionState>) -> proto::Account
     }
 }
 
-/// Describes the audit entry of a DENY verdict.
-pub fn denial(entry: AuditEntry) -> proto::AccountDenial {
+/// Describes the audit entries of DENY verdicts. Clients retry, so repeated ones are combined.
+pub fn denials(entries: Vec<AuditEntry>) -> Vec<proto::AccountDenial> {
+    let cause = |denial: &proto::AccountDenial| {
+        let budget = denial.balance.as_ref().map(|balance| balance.budget.clone());
+        (denial.tool.clone(), denial.reason.clone(), budget)
+    };
+    let mut denials = Vec::<proto::AccountDenial>::new();
+    for next in entries.into_iter().map(denial) {
+        match denials.last_mut() {
+            Some(last) if cause(last) == cause(&next) => last.count = last.count.saturating_add(1),
+            _ => denials.push(next),
+        }
+    }
+    denials
+}
+
+fn denial(entry: AuditEntry) -> proto::AccountDenial {
     let decoded = crate::audit::entry(&entry).ok();
     let inputs = decoded
         .as_ref()
@@ -80,6 +95,8 @@ pub fn denial(entry: AuditEntry) -> proto::AccountDenial {
         .unwrap_or_default();
     proto::AccountDenial {
         time_ns: entry.timestamp_ns,
+        estimate_nanos: inputs.enforced.estimate.nanos(),
+        count: 1,
         detail: Reason::parse(&entry.reason)
             .map(|reason| reason.explanation().to_string())
             .unwrap_or_default(),

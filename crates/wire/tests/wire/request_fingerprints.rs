@@ -689,6 +689,43 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         ],
     );
 
+    let base = admin::AccountIssueKeyRequest {
+        request_id: text("r"),
+        ..Default::default()
+    };
+    let request = |message: &_| {
+        haltgate_wire::admin::account::issue_key(message, caller(), generated())
+            .unwrap()
+            .request
+    };
+    check_fields(
+        unchecked,
+        "AccountIssueKeyRequest",
+        &base,
+        request,
+        &[
+            ("label", Changed, |message| message.label = text("laptop")),
+            ("ttl_seconds", Changed, |message| message.ttl_seconds = 7_200),
+        ],
+    );
+
+    let base = admin::AccountRevokeKeyRequest {
+        request_id: text("r"),
+        key_id: text("k1"),
+    };
+    let request = |message: &admin::AccountRevokeKeyRequest| {
+        haltgate_wire::admin::account::revoke_key(message.clone(), caller())
+            .unwrap()
+            .request
+    };
+    check_fields(
+        unchecked,
+        "AccountRevokeKeyRequest",
+        &base,
+        request,
+        &[("key_id", Changed, |message| message.key_id = text("k2"))],
+    );
+
     let base = admin::CredentialsRevokeRequest {
         request_id: text("r"),
         key_id: text("k1"),

@@ -246,7 +246,7 @@ def test_new_developer_uses_claude_code_until_the_daily_budget(
         assert not (developer.project / "step-7").exists()
         assert not (developer.project / "stolen").exists()
         assert {request.headers["x-api-key"] for request in model.requests} == {PROVIDER_KEY}
-        assert len(developer.json("whoami")["runs"]) == 1
+        assert until(developer.runs_with_calls) == 1
         assert developer.run(BINARY, "approvals", "list").returncode != 0
 
         page.goto(f"{cluster.url}/console")

@@ -26,6 +26,8 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
                 ttl,
                 shared_sessions,
             } = args;
+            let login = remote.login.as_ref().filter(|_| identity.is_none());
+            let proxy_url = login.and_then(|login| login.proxy_url.clone());
             let (remote, label) = (remote.connect()?, label.unwrap_or_default());
             let ttl_seconds = u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX);
             let (id, key, expires_at) = if let Some(identity) = identity {
@@ -56,6 +58,11 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
                 output::note(&format!(
                     "API key {id} expires at {expires_at}; store it now, because it cannot be shown again"
                 ));
+                if let Some(url) = proxy_url.as_deref().map(|url| url.trim_end_matches('/')) {
+                    output::hint(&format!(
+                        "use it as the provider's key, with OPENAI_BASE_URL={url}/openai/v1 or ANTHROPIC_BASE_URL={url}/anthropic"
+                    ));
+                }
             }
         }
         ApiKey::Revoke { remote, id, reason } => {

@@ -23,10 +23,11 @@ pub async fn run(command: IssuerCommand, output: Output) -> Result<(), CliError>
             file,
             reason,
         } => {
+            let settings = read(&file)?;
             let request = admin::IssuersSetRequest {
                 request_id: request_id(),
                 name: name.clone(),
-                issuer: Some(read(&file)?),
+                issuer: Some(settings.clone()),
                 justification: reason.unwrap_or_default(),
             };
             let response = remote.connect()?.call(request).await?;
@@ -41,6 +42,9 @@ pub async fn run(command: IssuerCommand, output: Output) -> Result<(), CliError>
                 message,
             );
             check_confirmed(&name, &response)?;
+            if changed {
+                print_next_steps(&name, &settings);
+            }
         }
         IssuerCommand::List(remote) => {
             let rows = Vec::from_iter(list(&remote).await?.iter().filter_map(row));
@@ -76,6 +80,21 @@ pub fn check_confirmed(name: &str, response: &admin::IssuersSetResponse) -> Resu
     let message = format!("the issuer {name} grants roles, so this change requires a second cluster admin");
     Err(CliError::new(ExitStatus::NeedsApproval, message)
         .with_hint("ask a second admin to run the same command within one hour"))
+}
+
+fn print_next_steps(name: &str, settings: &admin::Issuer) {
+    if settings.url.starts_with("http://") || settings.keys_url.starts_with("http://") {
+        output::note("nodes use an http:// URL only if their [[issuer_connections]] list it");
+    }
+    if !settings.client_id.is_empty() {
+        output::hint(&format!(
+            "register the redirect URIs http://127.0.0.1/callback/{name} (any port) and \
+             https://HOST/console/oidc/callback/{name} with the provider"
+        ));
+        output::hint(
+            "set a guard for the users' agent, and then ask them to run `haltgate login https://HOST`",
+        );
+    }
 }
 
 fn read(path: &Path) -> Result<admin::Issuer, CliError> {

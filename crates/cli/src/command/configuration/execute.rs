@@ -29,7 +29,8 @@ const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// Runs the stages in order. After a failure, the later stages skip that organization. A step for
 /// all organizations may depend on any earlier one, so the plan then ends before it.
 ///
-/// An issuer that waits for a second admin does not delay the other steps.
+/// If an issuer waits for a second admin, the plan ends after its stage. A later stage could loosen
+/// the limits of callers that the change removes.
 pub async fn execute(remote: &Remote, plan: &Plan, justification: &str) -> Result<(), CliError> {
     let (mut failed, mut last_error) = (BTreeSet::new(), None);
     for stage in &plan.stages {
@@ -44,10 +45,11 @@ pub async fn execute(remote: &Remote, plan: &Plan, justification: &str) -> Resul
         });
         let running = Vec::from_iter(sequences.map(|steps| run_sequence(remote, steps, justification)));
         let mut results = stream::iter(running).buffer_unordered(CONCURRENCY);
+        let mut is_pending = false;
         while let Some(result) = results.next().await {
             let Err((step, error)) = result else { continue };
             match (error.status(), step.organization()) {
-                (ExitStatus::NeedsApproval, None) => {}
+                (ExitStatus::NeedsApproval, None) => is_pending = true,
                 (ExitStatus::Unavailable, _) | (_, None) => return Err(error),
                 (_, Some(organization)) => {
                     failed.insert(organization);
@@ -56,6 +58,9 @@ pub async fn execute(remote: &Remote, plan: &Plan, justification: &str) -> Resul
             if let Some(earlier) = last_error.replace(error) {
                 output::warning(&earlier.to_string());
             }
+        }
+        if is_pending {
+            break;
         }
     }
     last_error.map_or(Ok(()), Err)

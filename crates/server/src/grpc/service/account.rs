@@ -22,7 +22,7 @@ use haltgate_wire::proto::haltgate::admin::v1 as proto;
 use haltgate_wire::proto::haltgate::audit::v1::AuditSession;
 use haltgate_wire::proto::shackle::v1::AuditEntry;
 
-use super::audit::query_index;
+use super::audit::{index_problem, query_index};
 use super::{credentials, usage};
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::describe_allowed;
@@ -51,7 +51,9 @@ pub async fn get(
         .read_local(|view| Ok((query::personal_keys(view, &member)?, query::issuers(view)?)))?;
     let issuer = issuers.into_iter().find(|(id, _)| id.name == user.issuer.name);
     let settings = issuer.and_then(|(_, issuer)| issuer.login);
-    let interval = settings.map_or(DurationNs::from_secs(0), |login| login.sign_in_interval);
+    let interval = settings
+        .as_ref()
+        .map_or(DurationNs::from_secs(0), |login| login.sign_in_interval);
     let activity = match message.omit_activity {
         true => proto::AccountGetResponse::default(),
         false => Box::pin(activity(state, ctx, &user)).await?,
@@ -62,7 +64,8 @@ pub async fn get(
         team: user.team.as_ref().map(ToString::to_string).unwrap_or_default(),
         agent_id: user.agent.to_string(),
         issuer: user.issuer.name.to_string(),
-        sign_in_due_ns: nanoseconds(user.signed_in_at.plus(interval)),
+        sign_in_due_ns: nanoseconds(user.signed_in_at.plus(interval).min(user.sign_in_due)),
+        proxy_url: settings.and_then(|login| login.proxy_url).unwrap_or_default(),
         identities: user.identities,
         keys: keys.iter().map(|(id, key)| admin::credential(id, key)).collect(),
         ..activity
@@ -97,16 +100,7 @@ async fn activity(
     let found = query_index(state, ctx, move |index, log| history(index, log, &filter)).await;
     // The balances explain most denials, so they are returned even if the index has failed.
     let (history, index_problem) = match found {
-        Ok((history, _)) => (
-            history,
-            state
-                .indexer
-                .index
-                .status()
-                .problem
-                .unwrap_or_default()
-                .to_owned(),
-        ),
+        Ok((history, _)) => (history, index_problem(state)),
         Err(failure) => (History::default(), failure.message),
     };
     state.cluster.read_local(|view| {
@@ -134,7 +128,7 @@ async fn activity(
             last_30_days: spend.total,
             balances: balances.collect(),
             runs,
-            denials: history.denials.into_iter().map(account::denial).collect(),
+            denials: account::denials(history.denials),
             index_problem,
             ..Default::default()
         })

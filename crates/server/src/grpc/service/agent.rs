@@ -56,13 +56,16 @@ pub async fn register(
         return register_worker(state, ctx, id, &message).await;
     }
     // An LLM proxy cannot tell a personal key from other keys.
-    let session_key = haltgate_wire::agent::proxy::identity_session_key(&message.session_key);
-    if session_key != message.session_key
-        && let Some(id) = &principal.credential
-        && let Some(key) = state.cluster.read_local(|view| query::credential(view, id))?
-        && key.is_personal_key()
-    {
-        message.session_key = session_key.to_owned();
+    let has_personal_key = match &principal.credential {
+        Some(id) => state
+            .cluster
+            .read_local(|view| query::credential(view, id))?
+            .is_some_and(|key| key.is_personal_key()),
+        None => false,
+    };
+    if has_personal_key {
+        let session_key = haltgate_wire::agent::proxy::identity_session_key(&message.session_key).to_owned();
+        message.session_key = session_key;
     }
     let (register, protocol) = haltgate_wire::agent::register(&message, principal)?;
     if !register.by.may_act_as(&register.organization, &register.agent) {
@@ -88,12 +91,10 @@ pub async fn register(
         }
     };
     let version = env!("CARGO_PKG_VERSION");
-    Ok(haltgate_wire::agent::register_response(
-        &register,
-        &registered,
-        protocol,
-        version,
-    ))
+    Ok(proto::RegisterResponse {
+        has_personal_key,
+        ..haltgate_wire::agent::register_response(&register, &registered, protocol, version)
+    })
 }
 
 /// Looks up an existing session by its session key, which is a name that the client has chosen for

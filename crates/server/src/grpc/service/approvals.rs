@@ -69,7 +69,7 @@ pub async fn get(
     let id = approval::approval_id(&message.approval_id)?;
     let (found, log_index) = state.cluster.read_at(ctx, |view, _| view.approval(&id)).await?;
     let found = found.ok_or_else(|| not_found(&id))?;
-    let ctx = &ctx.preferring(Rpc::ApprovalsDecide, Target::Organization(&found.organization));
+    let ctx = &ctx.with_role_for(Rpc::ApprovalsDecide, Target::Organization(&found.organization));
     if !ctx.principal().may_access(&found.organization) {
         let resource = format!("approval/{id}");
         return Err(state.admission.deny_as_not_found(ctx, &resource, not_found(&id)));

@@ -22,7 +22,7 @@ use haltgate_wire::{Code, RpcError};
 use tokio::sync::Mutex;
 use tonic::Status;
 
-pub use self::search::{count_denials, find_sessions, query as query_index, search};
+pub use self::search::{count_denials, find_sessions, index_problem, query as query_index, search};
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::Target;
 use crate::grpc::service::{ResponseStream, Sender, send, spawn_stream};

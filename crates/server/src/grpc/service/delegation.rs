@@ -18,20 +18,25 @@ use crate::identity::caller::PresentedCredential;
 use crate::state::ServerState;
 use crate::state::cluster_access::log_index;
 
+/// The longest lifetime of a credential that a JWT delegates. It can outlive the JWT, which is
+/// replaced every few minutes, but a stolen JWT must not give lasting access.
+const JWT_DELEGATION_MAX: DurationNs = DurationNs::from_secs(24 * 3_600);
+
 pub async fn delegate(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::DelegateRequest,
 ) -> Result<proto::DelegateResponse, RpcError> {
     state.emergency.check()?;
+    state.admission.check_may_start(&ctx.caller)?;
     let by = ctx.principal_with_certificate_keys();
     let mut command = haltgate_wire::agent::delegation::delegate(&message, by)?;
     if let PresentedCredential::Certificate { not_after, .. } = &ctx.caller.credential {
         let since_epoch = DurationNs::from_secs(u64::try_from(*not_after).unwrap_or(0));
         command.certificate_expires_at = Some(Timestamp::ZERO.plus(since_epoch));
     }
-    if let PresentedCredential::Jwt(token) = &ctx.caller.credential {
-        command.certificate_expires_at = Some(token.expires_at);
+    if let PresentedCredential::Jwt(_) = &ctx.caller.credential {
+        command.certificate_expires_at = Some(state.cluster.now().plus(JWT_DELEGATION_MAX));
     }
     state.check_session_owner(ctx, &command.parent).await?;
     let child = state.propose(ctx, command).await?.session;

@@ -47,6 +47,7 @@ fn person_gets_the_role_of_every_matching_rule() {
     ];
     for (claims, expected) in [
         (json!({}), ""),
+        (json!({ "groups": "sre", "sub": "ada@acme.example" }), ""),
         (json!({ "groups": "sre" }), "operator"),
         (json!({ "groups": ["x", "pay", "sre"] }), "approver operator"),
         (json!({ "groups": ["sr", "SRE", "sre ", "*", ["sre"]] }), ""),

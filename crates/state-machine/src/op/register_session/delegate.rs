@@ -30,7 +30,7 @@ use crate::row::{
 use crate::scope::{GuardScope, ScopeId};
 use crate::session_tree;
 use crate::step::counters_and_breaker::record_activity;
-use crate::step::{balances, guard_audit, session};
+use crate::step::{balances, guard_audit, session, user};
 use crate::stops::{Stops, denial};
 use crate::work_limit::{self, BRANCH_STEPS_MAX};
 
@@ -38,7 +38,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &Delegate) -> ApplyResu
     let parent = ctx.session_for_agent(&command.by, &command.parent)?;
     // All workers of an agent have the same identity, so request IDs are scoped by the parent.
     let requester = Requester::Identity(format!("session/{}", parent.id));
-    ctx.idempotent(requester, &command.request, |ctx| open(ctx, command, parent))
+    ctx.idempotent(requester, &command.request, |ctx| {
+        user::with_session_quota(ctx, &command.by, |ctx| open(ctx, command, parent))
+    })
 }
 
 fn open(ctx: &mut ApplyContext<'_>, command: &Delegate, mut parent: Record<Session>) -> ApplyResult {

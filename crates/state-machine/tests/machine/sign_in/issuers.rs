@@ -52,7 +52,7 @@ fn each_change_ends_only_what_it_must() {
     let cases: [(Edit, [bool; 3]); 8] = [
         (
             |new| new.login.as_mut().unwrap().proxy_url = Some("https://llm".into()),
-            [false, true, true],
+            [true, true, true],
         ),
         (
             |new| new.login.as_mut().unwrap().roles.truncate(1),
@@ -64,7 +64,7 @@ fn each_change_ends_only_what_it_must() {
         ),
         (
             |new| _ = new.require.insert("hd".into(), vec!["a".into()]),
-            [true, false, true],
+            [true, false, false],
         ),
         (
             |new| _ = new.login.as_mut().unwrap().names.insert("2".into(), name("bob")),
@@ -209,4 +209,35 @@ fn restore_removes_roles_and_requires_a_new_sign_in() {
         world.login("1", "ada", &[]);
         assert!(world.is_valid(&key) && !world.is_valid(&login));
     }
+}
+
+#[test]
+fn new_team_mapping_suspends_personal_keys_until_the_next_sign_in() {
+    let mut world = World::with_issuer(&issuer(&[]));
+    let login = world.login("1", "ada", &[]);
+    let key = world.obtain(issue_key(&login));
+    world.trust(&Issuer {
+        team: Some("{department}".into()),
+        ..issuer(&[])
+    });
+    assert!(!world.is_valid(&key));
+    world.login("1", "ada", &[]);
+    assert!(world.is_valid(&key));
+}
+
+#[test]
+fn proposal_ends_if_its_admin_reverts_it_or_loses_the_role() {
+    let settings = issuer(&["cluster/admin"]);
+    let mut world = World::with_issuer(&settings);
+    assert!(world.needs_second_admin(set(ROOT, &issuer(&["admin"]))));
+    world.accepts(set(ROOT, &settings));
+    let admin = acting_as(&world.login("1", "ada", &["cluster/admin"]), "cluster/admin/ada");
+    assert!(query::issuer_proposals(&world.rows).unwrap().is_empty());
+    let other = Issuer {
+        audience: "other".into(),
+        ..settings
+    };
+    assert!(world.needs_second_admin(set_named(admin, "other", Some(other))));
+    world.accepts(set(ROOT, &issuer(&[])));
+    assert!(query::issuer_proposals(&world.rows).unwrap().is_empty());
 }

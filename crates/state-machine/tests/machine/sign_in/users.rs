@@ -3,11 +3,11 @@
 use haltgate_decision::{AttributeValue, Digest, DurationNs, HaltMode, OrganizationId, Verdict};
 use haltgate_state_machine::command::{
     BudgetAction, ChangeBudget, EndConsole, Engage, IssueCredential, IssueToken, Principal, RevokeCredential,
-    SignIn, SignOut,
+    SignIn, SignOut, SuspendUser,
 };
 use haltgate_state_machine::query::{self, Page};
-use haltgate_state_machine::row::user::{LOGINS_MAX, PERSONAL_KEYS_MAX};
-use haltgate_state_machine::row::{Credential, Issuer, Key, Read, TokenAccess, bytes};
+use haltgate_state_machine::row::user::{DAILY_SESSIONS_MAX, LOGINS_MAX, PERSONAL_KEYS_MAX};
+use haltgate_state_machine::row::{Credential, Issuer, Key, Read, Row, TokenAccess, bytes};
 use haltgate_state_machine::{Command, Scope};
 
 use super::fixture::{
@@ -107,6 +107,7 @@ fn login_does_not_gain_the_roles_of_another_issuer() {
     let forged = world.login("1", "ada", &[]);
     world.accepts(Command::SignIn(real));
     world.refuses(halt_ada(acting_as(&forged, OPERATOR)), "was revoked");
+    world.refuses_login("1", "ada", &[], "belongs to the issuer sso");
 }
 
 #[test]
@@ -220,6 +221,9 @@ fn personal_key_works_only_within_the_sign_in_interval() {
     let child = world.delegate_as(&key);
     world.now += 1;
     world.refuses(open_run(&key), "has expired");
+    let mut longer = issuer(&[]);
+    longer.login.as_mut().unwrap().sign_in_interval = DurationNs::from_secs(100 * 3600);
+    world.trust(&longer);
     assert!(!world.is_valid(&key) && !world.is_valid(&child));
     world.login("1", "ada", &[]);
     assert_eq!(world.call_as(&key).verdict, Verdict::Allow);
@@ -230,12 +234,15 @@ fn personal_key_follows_the_team() {
     let mut world = World::with_issuer(&issuer(&[]));
     let login = world.login("1", "ada", &[]);
     let mut key = world.obtain(issue_key(&login));
+    world.call_as(&key);
+    let child = world.delegate_as(&key);
     let team = AttributeValue::parse("web").ok();
     world.accepts(Command::SignIn(SignIn {
         team: team.clone(),
         ..sign_in(&world.rows, "1", "ada", &[])
     }));
     world.refuses(open_run(&key), "retry");
+    assert!(!world.is_valid(&child));
     key.attribution.as_mut().unwrap().team = team;
     world.accepts(open_run(&key));
 }
@@ -257,10 +264,6 @@ fn revoking_any_identity_ends_all_credentials_of_the_user() {
         let admin = acting_as(&login, "cluster/admin/ada");
         assert!(world.needs_second_admin(set_named(admin.clone(), "sso", Some(issuer(&["admin"])))));
         world.refuses(set_revoked(admin, identity, true), "your own identity");
-        world.refuses(
-            set_revoked(caller("org/acme/admin/ann"), identity, true),
-            "permission denied",
-        );
         let all = [&login, &key, &console, &child];
         assert_eq!(all.map(|by| world.is_valid(by)), [true; 4]);
 
@@ -274,6 +277,58 @@ fn revoking_any_identity_ends_all_credentials_of_the_user() {
         world.accepts(set_revoked(caller("org/acme/admin/ann"), &bob.name, true));
         assert!(!world.is_valid(&bob));
     }
+}
+
+#[test]
+fn revocation_by_a_tenant_does_not_block_a_cluster_role() {
+    let roles = ["operator", "cluster/admin"];
+    for identity in [ADA, OPERATOR] {
+        let mut world = World::with_issuer(&issuer(&roles));
+        world.accepts(set_revoked(caller("org/acme/admin/ann"), identity, true));
+        world.refuses_login("1", "ada", &["operator"], "was revoked");
+        let admin = acting_as(&world.login("1", "ada", &roles), "cluster/admin/ada");
+        world.accepts(halt_ada(admin.clone()));
+        world.refuses(halt_ada(acting_as(&admin, OPERATOR)), "permission denied");
+        world.refuses(issue_key(&admin), "permission denied");
+        world.login("1", "ada", &["cluster/admin"]);
+        world.refuses_login("1", "ada", &[], "was revoked");
+        world.accepts(set_revoked(caller(ROOT), identity, true));
+        assert!(!world.is_valid(&admin));
+        world.refuses_login("1", "ada", &roles, "was revoked");
+    }
+}
+
+#[test]
+fn tenant_revokes_only_its_part_of_a_cluster_user() {
+    let mut world = World::with_issuer(&issuer(&["cluster/admin"]));
+    let login = world.login("1", "ada", &["cluster/admin"]);
+    let admin = Principal {
+        certificate_keys: Some(vec![ADA.into()]),
+        ..acting_as(&login, "cluster/admin/ada")
+    };
+    let (key, link) = (
+        world.obtain(issue_key(&login)),
+        world.obtain(open_console(&login)),
+    );
+    world.accepts(set_named(admin, "sso", Some(issuer(&["admin"]))));
+    world.accepts(set_revoked(caller("org/acme/admin/ann"), ADA, true));
+    assert_eq!(
+        [&login, &link, &key].map(|by| world.is_valid(by)),
+        [true, true, false]
+    );
+    assert_eq!(query::issuer_proposals(&world.rows).unwrap().len(), 1);
+}
+
+#[test]
+fn refused_refresh_suspends_the_user() {
+    let mut world = World::with_issuer(&issuer(&[]));
+    let login = world.login("1", "ada", &[]);
+    let key = world.obtain(issue_key(&login));
+    let SignIn { issuer, subject, .. } = sign_in(&world.rows, "1", "ada", &[]);
+    world.accepts(Command::SuspendUser(SuspendUser { issuer, subject }));
+    assert!(!world.is_valid(&key));
+    world.login("1", "ada", &[]);
+    assert!(world.is_valid(&key) && !world.is_valid(&login));
 }
 
 #[test]
@@ -323,4 +378,26 @@ fn ordinary_key_stores_no_fields_for_issuers() {
         .unwrap();
     let fields = [bytes(&by), bytes(&key)].map(|bytes| minicbor::Decoder::new(&bytes).array().unwrap());
     assert_eq!(fields, [Some(4), Some(7)]);
+}
+
+#[test]
+fn user_can_open_a_limited_number_of_sessions_per_day() {
+    let mut world = World::with_issuer(&issuer(&[]));
+    let login = world.login("1", "ada", &[]);
+    let key = world.obtain(issue_key(&login));
+    let Some(Row::User(user)) = world.rows.get_mut(&Key::User(ADA.into())) else {
+        unreachable!()
+    };
+    user.daily_sessions.1 = DAILY_SESSIONS_MAX - 2;
+    world.call_as(&key);
+    world.delegate_as(&key);
+    world.login("1", "ada", &[]);
+    let Command::Register(mut another) = open_run(&key) else {
+        unreachable!()
+    };
+    another.session_key = None;
+    world.refuses(Command::Register(another.clone()), "sessions today");
+    assert_eq!(world.call_as(&key).verdict, Verdict::Allow);
+    world.now += 24 * HOUR;
+    world.accepts(Command::Register(another));
 }

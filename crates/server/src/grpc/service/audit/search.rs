@@ -29,7 +29,7 @@ pub async fn search(
     let mut search = audit_search::search(&message)?;
     restrict_to_tenant(state, ctx, &mut search.filter.organization)?;
     let organization = search.filter.organization.as_ref();
-    let ctx = &ctx.preferring(
+    let ctx = &ctx.with_role_for(
         Rpc::AuditStream,
         organization.map_or(Target::Cluster, Target::Organization),
     );
@@ -123,7 +123,8 @@ pub async fn query<T: Send + 'static>(
     }
 }
 
-fn index_problem(state: &ServerState) -> String {
+/// Returns why the search index is not advancing, or an empty string.
+pub fn index_problem(state: &ServerState) -> String {
     state
         .indexer
         .index

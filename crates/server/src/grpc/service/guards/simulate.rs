@@ -58,7 +58,7 @@ pub async fn simulate(
     .await?;
     // A caller could infer arguments from the results of rules, so the simulation uses them only if
     // the caller may view them.
-    let ctx = &ctx.preferring(Rpc::ArgumentsGet, rbac::guard_write_target(&put.scope));
+    let ctx = &ctx.with_role_for(Rpc::ArgumentsGet, rbac::guard_write_target(&put.scope));
     let may_read_arguments = rbac::permits(&ctx.identity, Rpc::ArgumentsGet, Target::CheckedLater);
     let mut run = Run {
         state: Arc::clone(state),
