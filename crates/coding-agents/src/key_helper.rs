@@ -2,14 +2,14 @@
 //!
 //! The agent runs it before any hook, and again every few minutes. It therefore judges from the
 //! agent's settings and arguments whether the hooks are enabled. If in doubt, it leaves out the
-//! [`hook_claim`], and the proxy checks the tool calls too.
+//! [`hook_suffix`], and the proxy checks the tool calls too.
 
 use std::ffi::OsString;
 use std::path::Path;
 
 use haltgate_local_node::agent_connection::{ConnectionError, agent_key};
 use haltgate_local_node::files::{ancestors, command_line};
-use haltgate_proxy::hook_claim;
+use haltgate_proxy::hook_suffix;
 
 use crate::agent::AgentRef;
 use crate::agents::SupportedAgent;
@@ -19,7 +19,7 @@ use crate::installed_hooks;
 pub async fn credential(agent: SupportedAgent, url: &str) -> Result<String, ConnectionError> {
     let mut key = agent_key(url).await?;
     if has_working_hook(agent.0, url) == Some(true) {
-        key.push_str(&hook_claim(agent.0.profile().tools_without_hook));
+        key.push_str(&hook_suffix(agent.0.profile().tools_without_hook));
     }
     Ok(key)
 }

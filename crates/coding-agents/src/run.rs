@@ -161,7 +161,7 @@ pub async fn run(options: Options) -> Result<(), RunError> {
             .map(|record| single_evaluation::delegation(record, dir.clone())),
         intercepts: options.intercepts,
         fixed_prices: options.fixed_prices,
-        relay: relay.map(|relay| single_evaluation::with_hook_claims(relay, record.as_ref())),
+        relay: relay.map(|relay| single_evaluation::with_hook_suffix(relay, record.as_ref())),
     };
     let proxy = Proxy::bind(config, client.clone(), Some(single_run)).await;
     let proxy = proxy.map_err(RunError::Proxy)?;

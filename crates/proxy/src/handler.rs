@@ -40,10 +40,10 @@ pub async fn handle(
     mut reply: Reply,
 ) {
     let (head, body) = request.into_parts();
-    if state.path_secret.is_none() && serve_probe(&state, &head, &mut reply).await {
+    if !state.is_single_run() && serve_probe(&state, &head, &mut reply).await {
         return;
     }
-    if state.path_secret.is_none() && token_exchange::matches(&state.config.upstreams, &head) {
+    if !state.is_single_run() && token_exchange::matches(&state.config.upstreams, &head) {
         return Box::pin(token_exchange::serve(&state, &head, body, &mut reply)).await;
     }
     let (started, mut labels, mut body) = (Instant::now(), Labels::default(), Some(body));
@@ -126,7 +126,7 @@ async fn forward<'a>(
     reply.family = target.family;
     state.totals.record_request();
     let mut caller = Caller::read(path_key, &head, forwarder.upstream.is_managed())?;
-    if state.path_secret.is_some() && caller.subagent.is_empty() {
+    if state.is_single_run() && caller.subagent.is_empty() {
         caller.subagent = caller.run.clone().unwrap_or_default();
     }
     if let Some((relay, session_key)) = &state.relay
@@ -149,7 +149,7 @@ async fn forward<'a>(
         ))
         .await;
     }
-    if let Some(claims) = caller.claims.as_ref().filter(|_| state.path_secret.is_none()) {
+    if let Some(claims) = caller.claims.as_ref().filter(|_| !state.is_single_run()) {
         claims.time_left(state.config.has_certificate)?;
     }
     if !forwarder.forwards_api_key {
@@ -306,7 +306,7 @@ fn route<'a, 'h>(
 ) -> Result<(&'a Forwarder, Target, Option<&'h str>), Failure> {
     let (prefix, rest) = target::split_segment(head.uri.path());
     let path_key = Some(prefix).filter(|prefix| prefix.starts_with("hg_") || workload_token::is_jwt(prefix));
-    let has_prefix = state.path_secret.is_some() || path_key.is_some();
+    let has_prefix = state.is_single_run() || path_key.is_some();
     let path = if has_prefix { rest } else { head.uri.path() };
     reply.family = target::client_family(&state.config.upstreams, path, &head.headers);
     if state

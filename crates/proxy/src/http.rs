@@ -3,7 +3,7 @@
 pub mod compression;
 pub mod credential;
 pub mod forwarder;
-pub mod hook_claim;
+pub mod hook_suffix;
 pub mod inbound;
 pub mod reply;
 pub mod target;

@@ -30,7 +30,7 @@ mod token_exchange;
 pub use cluster::sessions::{Delegation, SingleRun};
 pub use config::{Config, Secret, StartError, TlsFiles, Traces, Upstream, is_request_pattern};
 pub use failure::counted_reason;
-pub use http::hook_claim::hook_claim;
+pub use http::hook_suffix::hook_suffix;
 pub use interception::is_intercepted;
 pub use relay::Relay;
 pub use server::{HttpsProxy, Proxy};

@@ -262,7 +262,7 @@ impl<'a> ModelCall<'a> {
     /// Reports the tool results in a request, and then obtains its hold.
     async fn reserve(&mut self, session: Arc<Session>, request: &mut Request) -> Result<Hold, Failure> {
         let state = self.state;
-        self.conversation = Conversation::new(self.caller, state.path_secret.is_some(), request);
+        self.conversation = Conversation::new(self.caller, state.is_single_run(), request);
         if let Some(end_user) = &request.end_user {
             self.tags
                 .entry("end_user".to_owned())
@@ -440,7 +440,7 @@ impl<'a> ModelCall<'a> {
     fn tools_without_hook(&self, session: &Session) -> Option<&'a Vec<String>> {
         let (state, caller) = (self.state, self.caller);
         // A single run knows which hooks are active.
-        let is_trusted = state.config.trust_hooks && session.has_personal_key && state.path_secret.is_none();
+        let is_trusted = state.config.trust_hooks && session.has_personal_key && !state.is_single_run();
         caller
             .tools_without_hook
             .as_ref()
@@ -521,7 +521,7 @@ impl<'a> ModelCall<'a> {
         failure: Option<&Failure>,
     ) -> impl Future<Output = ()> + use<> {
         // The command of a single run can shut the proxy down by exiting.
-        let has_exited = self.state.path_secret.is_some() && self.state.shutdown_deadline.is_cancelled();
+        let has_exited = self.state.is_single_run() && self.state.shutdown_deadline.is_cancelled();
         let ended_by = match has_exited || self.client_delay >= SLOW_CLIENT_DELAY {
             true => EndedBy::Caller,
             false => failure.map_or(EndedBy::Provider, |failure| failure.ended_by),

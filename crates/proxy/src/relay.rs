@@ -30,10 +30,10 @@ pub struct Relay {
     url: Url,
     client: reqwest::Client,
     credential: Arc<dyn TokenSource>,
-    hook_claim: HookClaimSource,
+    hook_suffix: HookSuffixSource,
 }
 
-type HookClaimSource = Arc<dyn Fn(&hyper::HeaderMap) -> Option<String> + Send + Sync>;
+type HookSuffixSource = Arc<dyn Fn(&hyper::HeaderMap) -> Option<String> + Send + Sync>;
 
 impl std::fmt::Debug for Relay {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -59,17 +59,17 @@ impl Relay {
             url,
             client,
             credential,
-            hook_claim: Arc::new(|_| None),
+            hook_suffix: Arc::new(|_| None),
         })
     }
 
-    /// Appends the [claim](crate::hook_claim) that `source` returns for a request's headers to the key.
+    /// Appends the [suffix](crate::hook_suffix) that `source` returns for a request's headers to the key.
     #[must_use]
-    pub fn with_hook_claims(
+    pub fn with_hook_suffix(
         mut self,
         source: impl Fn(&hyper::HeaderMap) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        self.hook_claim = Arc::new(source);
+        self.hook_suffix = Arc::new(source);
         self
     }
 
@@ -161,8 +161,8 @@ impl Relay {
         }
         url.set_query(head.uri.query());
         let token = self.credential.token(None).await?;
-        let claim = (self.hook_claim)(&head.headers).unwrap_or_default();
-        let credential = HeaderValue::try_from(format!("{token}{claim}"));
+        let suffix = (self.hook_suffix)(&head.headers).unwrap_or_default();
+        let credential = HeaderValue::try_from(format!("{token}{suffix}"));
         let mut credential =
             credential.map_err(|_| Failure::invalid_request("the relay's key has invalid characters"))?;
         credential.set_sensitive(true);

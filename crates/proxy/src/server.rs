@@ -261,7 +261,7 @@ async fn refuse(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>) 
         async move {
             let ((mut reply, response), (head, body)) = (Reply::new(), request.into_parts());
             // A failed liveness check would restart a proxy that is only busy.
-            if state.path_secret.is_some() || !crate::handler::serve_probe(&state, &head, &mut reply).await {
+            if state.is_single_run() || !crate::handler::serve_probe(&state, &head, &mut reply).await {
                 let failure = Failure::overloaded("connections");
                 reply.family = target::client_family(&state.config.upstreams, head.uri.path(), &head.headers);
                 reply.fail(&failure);

@@ -124,6 +124,10 @@ impl State {
         })
     }
 
+    pub fn is_single_run(&self) -> bool {
+        self.path_secret.is_some()
+    }
+
     pub fn response_memory(&self, session: &Session) -> ResponseMemory {
         ResponseMemory::new(&self.body_memory, session.key.consumer())
     }

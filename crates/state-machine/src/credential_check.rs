@@ -48,7 +48,7 @@ pub(crate) fn is_trusted(
         return Ok(false);
     };
     Ok(state.accepts(origin)
-        && user.issuer.revision >= state.claims_changed_at
+        && user.issuer.revision >= state.claims_revision
         && now < user.sign_in_due
         && state
             .sign_in_interval
@@ -59,7 +59,7 @@ pub(crate) fn is_trusted(
 ///
 /// # Errors
 /// Fails if the rows cannot be read.
-pub fn is_issuer_current(rows: &(impl Rows + ?Sized), issuer: &IssuerRef) -> Result<bool, Fault> {
+pub(crate) fn is_issuer_current(rows: &(impl Rows + ?Sized), issuer: &IssuerRef) -> Result<bool, Fault> {
     let state = rows.get::<IssuerState>(&issuer.name)?;
     Ok(state.is_some_and(|state| state.revision == issuer.revision))
 }

@@ -49,7 +49,6 @@ pub use usage::{UsageFilter, UsageGroup, UsageLimitError, UsageReport, organizat
 use crate::active_halts::ActiveHalts;
 use crate::budget::session_balances::own_balance;
 use crate::command::Register;
-pub use crate::credential_check::is_issuer_current;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::levels;
 use crate::owner::Owner;

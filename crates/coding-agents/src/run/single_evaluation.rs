@@ -12,7 +12,7 @@
 use std::path::PathBuf;
 
 use haltgate_local_node::agent_connection::{EnclosingRun, RunRecord};
-use haltgate_proxy::{Delegation, Relay, hook_claim};
+use haltgate_proxy::{Delegation, Relay, hook_suffix};
 use hyper::HeaderMap;
 
 use crate::agent::{AgentRef, RequestMatcher};
@@ -37,13 +37,13 @@ pub fn delegation(record: &RunRecord, project_dir: PathBuf) -> Delegation {
 }
 
 /// Makes a relay tell the central proxy which requests come from a session with active hooks.
-pub fn with_hook_claims(relay: Relay, record: Option<&RunRecord>) -> Relay {
+pub fn with_hook_suffix(relay: Relay, record: Option<&RunRecord>) -> Relay {
     let path = record.map(|record| record.path().to_owned());
-    relay.with_hook_claims(move |headers| {
+    relay.with_hook_suffix(move |headers| {
         let (agent, session_id) = identify(headers)?;
         let run = EnclosingRun::read(path.as_deref()?)?;
         run.has_hooks(agent.name(), session_id)
-            .then(|| hook_claim(agent.profile().tools_without_hook))
+            .then(|| hook_suffix(agent.profile().tools_without_hook))
     })
 }
 

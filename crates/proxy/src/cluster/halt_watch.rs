@@ -83,8 +83,8 @@ pub struct StopSignal {
     control: watch::Receiver<Control>,
     /// The log index and the time of the request's verdict, once it has one.
     verdict: Option<(u64, Instant)>,
-    /// See [`Session::settlement_token`].
-    settlement_token: Option<Claims>,
+    /// See [`Session::settlement_claims`].
+    settlement_claims: Option<Claims>,
 }
 
 impl StopSignal {
@@ -95,11 +95,7 @@ impl StopSignal {
 
     /// Completes when the request must stop.
     pub async fn stopped(&mut self) -> Failure {
-        match self
-            .settlement_token
-            .as_ref()
-            .map(|claims| claims.time_left(false))
-        {
+        match self.settlement_claims.as_ref().map(Claims::time_until_report) {
             None => self.stopped_by_cluster().await,
             Some(Err(failure)) => failure,
             Some(Ok(time_left)) => Box::pin(timeout(time_left, self.stopped_by_cluster()))
@@ -157,7 +153,7 @@ impl HaltWatch {
             group
         });
         StopSignal {
-            settlement_token: session.settlement_token.clone(),
+            settlement_claims: session.settlement_claims.clone(),
             ..group.subscribe(&session.id)
         }
     }
@@ -235,7 +231,7 @@ impl Group {
         StopSignal {
             control: member.control.subscribe(),
             verdict: None,
-            settlement_token: None,
+            settlement_claims: None,
         }
     }
 

@@ -191,12 +191,7 @@ impl Holds<'_> {
                         message,
                     ));
                 }
-                "invalid_api_key"
-                    if caller
-                        .claims
-                        .as_ref()
-                        .is_some_and(|claims| claims.time_left(true).is_err()) =>
-                {
+                "invalid_api_key" if caller.claims.as_ref().is_some_and(|claims| claims.is_expired()) => {
                     let message =
                         "The workload token expired while the request was waiting. Send the request again.";
                     return Err(Failure::unavailable("proxy_unavailable", message));

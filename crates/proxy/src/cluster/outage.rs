@@ -530,7 +530,7 @@ mod tests {
             key: tenants.key("key"),
             organization: tenants.organization("acme".to_owned()),
             run: Digest::sha256(b"run"),
-            settlement_token: None,
+            settlement_claims: None,
         };
         let verdict = sp::PreExecResponse {
             verdict: sp::Verdict::Allow.into(),

@@ -100,7 +100,7 @@ pub struct Session {
     /// workload's token is rotated.
     pub run: Digest,
     /// The caller's JWT if `settlement_client` uses it, so that calls must end before it expires.
-    pub settlement_token: Option<Claims>,
+    pub settlement_claims: Option<Claims>,
 }
 
 impl Session {
@@ -321,7 +321,7 @@ impl Sessions {
                 run: claims
                     .as_ref()
                     .map_or(run, |_| bounded_map::key(&[&response.session_id])),
-                settlement_token: claims.filter(|_| own_client.is_none()),
+                settlement_claims: claims.filter(|_| own_client.is_none()),
                 has_personal_key: response.has_personal_key,
                 id: response.session_id,
                 settlement_client: own_client.unwrap_or_else(|| client.clone()),

@@ -20,7 +20,7 @@ use crate::capacity::Reservation;
 use crate::config::Secret;
 use crate::failure::Failure;
 use crate::http::compression::Compression;
-use crate::http::hook_claim;
+use crate::http::hook_suffix;
 use crate::http::workload_token::{Claims, is_jwt};
 
 /// The headers in which the provider SDKs send their key.
@@ -89,7 +89,7 @@ impl Caller {
                     false => Claims::read(key).is_some_and(|claims| claims.has_default_audience()),
                 })
             });
-        let (api_key, tools_without_hook) = api_key.map(hook_claim::split).unzip();
+        let (api_key, tools_without_hook) = api_key.map(hook_suffix::split).unzip();
 
         let is_session_key = |key: &str| {
             (1..=SESSION_KEY_BYTES_MAX).contains(&key.len())

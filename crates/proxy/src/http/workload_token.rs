@@ -13,14 +13,14 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 
-/// The start of every JWT, which encodes the start of a JSON object.
+/// The encoded start of a compact JSON header, by which the nodes also recognize a JWT.
 const PREFIX: &str = "eyJ";
 /// A token with this audience is never a provider's.
 const DEFAULT_AUDIENCE: &str = "haltgate";
 /// The time that a proxy without a certificate leaves for reporting a call with the caller's token.
 const REPORT_TIME: Duration = Duration::from_secs(5);
 
-/// The unverified claims of a JWT. Missing claims have values that no request is accepted with.
+/// The unverified claims of a JWT. A missing `exp` counts as expired.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct Claims {
@@ -43,6 +43,15 @@ impl Claims {
         audiences
             .chain([&self.aud])
             .any(|audience| audience.as_str() == Some(DEFAULT_AUDIENCE))
+    }
+
+    pub fn is_expired(&self) -> bool {
+        self.time_left(true).is_err()
+    }
+
+    /// Returns the time after which a call must end, so that it can be reported with this token.
+    pub fn time_until_report(&self) -> Result<Duration, Failure> {
+        self.time_left(false)
     }
 
     /// Returns how long the token can start requests, or fails if that time is over.

@@ -104,8 +104,8 @@ impl CodeFlow {
             .map_err(|error| self.failed(&error))?;
         // This token is only used as a random secret. It is not a console session. The secret is
         // the PKCE verifier, and its SHA-256 digest is the challenge.
-        let login = ConsoleToken::generate();
-        let challenge = Base64UrlUnpadded::encode_string(login.digest().as_bytes());
+        let attempt = ConsoleToken::generate();
+        let challenge = Base64UrlUnpadded::encode_string(attempt.digest().as_bytes());
         // The console has no use for a refresh token.
         let scopes = Vec::from_iter(
             issuer
@@ -118,14 +118,14 @@ impl CodeFlow {
             .append_pair("client_id", &issuer.settings.audience)
             .append_pair("redirect_uri", &self.redirect_uri(issuer))
             .append_pair("scope", &scopes.join(" "))
-            .append_pair("state", &derive("state", issuer, &login))
-            .append_pair("nonce", &derive("nonce", issuer, &login))
+            .append_pair("state", &derive("state", issuer, &attempt))
+            .append_pair("nonce", &derive("nonce", issuer, &attempt))
             .append_pair("code_challenge", &challenge)
             .append_pair("code_challenge_method", "S256")
             .finish();
         let separator = if endpoint.contains('?') { '&' } else { '?' };
         let mut response = Redirect::to(&format!("{endpoint}{separator}{query}")).into_response();
-        haltgate_console::set_login_cookie(&mut response, Some(login.secret()));
+        haltgate_console::set_login_cookie(&mut response, Some(attempt.secret()));
         Ok(response)
     }
 
@@ -136,11 +136,11 @@ impl CodeFlow {
         issuer: &TrustedIssuer,
         request: &Parts,
     ) -> Result<Response, RpcError> {
-        let login = haltgate_console::login_cookie(&request.headers).and_then(ConsoleToken::parse);
+        let attempt = haltgate_console::login_cookie(&request.headers).and_then(ConsoleToken::parse);
         // Prevent login CSRF, in which an attacker signs the victim's browser in with the
         // attacker's code.
-        let Some(login) =
-            login.filter(|login| param(request, "state") == Some(derive("state", issuer, login)))
+        let Some(attempt) =
+            attempt.filter(|attempt| param(request, "state") == Some(derive("state", issuer, attempt)))
         else {
             let reason = "this login was not started in this browser or has expired; sign in again";
             return Err(self.unsolicited(issuer, reason));
@@ -157,9 +157,9 @@ impl CodeFlow {
         let _permit = self.http.admit_sign_in(connection, issuer, None).await?;
         let grant = Grant::Code {
             code: &code,
-            verifier: login.secret(),
+            verifier: attempt.secret(),
             redirect_uri: &self.redirect_uri(issuer),
-            nonce: &derive("nonce", issuer, &login),
+            nonce: &derive("nonce", issuer, &attempt),
         };
         let tokens = issuer
             .exchange(grant)
@@ -207,11 +207,11 @@ fn param(request: &Parts, name: &str) -> Option<String> {
 }
 
 /// Derives a public value, such as `state` or `nonce`, from the secret of a login.
-fn derive(purpose: &str, issuer: &TrustedIssuer, login: &ConsoleToken) -> String {
+fn derive(purpose: &str, issuer: &TrustedIssuer, attempt: &ConsoleToken) -> String {
     let text = format!(
         "haltgate sign-in {purpose} v1\n{}\n{}",
         issuer.name(),
-        login.secret()
+        attempt.secret()
     );
     Digest::sha256(text.as_bytes()).to_string()
 }

@@ -56,9 +56,9 @@ impl HttpState {
             refresh_token.and_then(|token| self.refreshing_users.remove(&refresh_digest(issuer, token)));
         let key = user.unwrap_or_else(|| quota_key(issuer, &connection.quota_key.name()));
         let permit = self
-            .logins
+            .sign_ins
             .try_acquire(&key, 1)
-            .ok_or_else(|| self.logins.refusal())?;
+            .ok_or_else(|| self.sign_ins.refusal())?;
         self.state.limits.wait_for_sign_in(&key).await;
         Ok(permit)
     }

@@ -25,7 +25,7 @@ use crate::state::cluster_access::storage_error;
 /// The timeout for looking up a credential in the cluster.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of sign-ins that wait for an issuer at the same time.
-const CONCURRENT_LOGINS_MAX: usize = 64;
+const CONCURRENT_SIGN_INS_MAX: usize = 64;
 /// The number of tokens that stay cached, which is one for each connection by default.
 const CACHED_TOKENS: usize = 20_000;
 
@@ -41,7 +41,7 @@ pub struct HttpState {
     pub queues: FairQueues,
     pub issuers: Arc<Issuers>,
     /// Limits the number of sign-ins that wait for an issuer.
-    pub logins: Arc<QuotaPool>,
+    pub sign_ins: Arc<QuotaPool>,
     /// The users to whom this node has returned refresh tokens, by the digest of the token.
     pub refreshing_users: BoundedMap<Digest, QuotaKey>,
     /// The verified JWTs, by their digest.
@@ -56,7 +56,7 @@ impl HttpState {
         let connections = Connections::new(&state.config.issuer_connections)?;
         Ok(Self {
             issuers: Issuers::start(state.cluster.clone(), connections),
-            logins: state.admission.pools.create("logins", CONCURRENT_LOGINS_MAX),
+            sign_ins: state.admission.pools.create("logins", CONCURRENT_SIGN_INS_MAX),
             refreshing_users: BoundedMap::new(CACHED_TOKENS),
             workload_tokens: BoundedMap::new(CACHED_TOKENS),
             user_runtime: Handle::current(),

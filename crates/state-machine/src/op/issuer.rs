@@ -129,15 +129,15 @@ fn save(
     ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);
     let mut state = IssuerState {
         revision: ctx.cluster.halt_epoch,
-        trusted_since: ctx.cluster.halt_epoch,
+        first_trusted_revision: ctx.cluster.halt_epoch,
         sign_in_interval: issuer.login.as_ref().map(|login| login.sign_in_interval),
         users: 0,
-        claims_changed_at: ctx.cluster.halt_epoch,
+        claims_revision: ctx.cluster.halt_epoch,
     };
     if let Some((old, old_state)) = old.zip(ctx.rows.get::<IssuerState>(name)?) {
         state.users = old_state.users;
         if issuer.requires_no_more_than(old) && (&issuer.agent, &issuer.team) == (&old.agent, &old.team) {
-            state.claims_changed_at = old_state.claims_changed_at;
+            state.claims_revision = old_state.claims_revision;
         }
         if issuer.only_widens(old) {
             state.revision = old_state.revision;
@@ -145,9 +145,9 @@ fn save(
         if (&issuer.url, &issuer.keys_url, &issuer.organization)
             == (&old.url, &old.keys_url, &old.organization)
         {
-            state.trusted_since = old_state.trusted_since;
+            state.first_trusted_revision = old_state.first_trusted_revision;
         }
-        if state.trusted_since != old_state.trusted_since
+        if state.first_trusted_revision != old_state.first_trusted_revision
             || old.roles().iter().any(|rule| !issuer.roles().contains(rule))
         {
             revocation::cancel_pending_actions(ctx, &pending_actions::issuer_key(name))?;

@@ -83,14 +83,14 @@ haltgate_decision::stored! {
         /// The current [revision](IssuerRef).
         0 revision: u64,
         /// The first revision with the current URLs and organization.
-        1 trusted_since: u64,
+        1 first_trusted_revision: u64,
         /// A copy of [`LoginSettings::sign_in_interval`].
         2 sign_in_interval: Option<DurationNs>,
         /// The number of users that the issuer has created.
         3 users: u32,
         /// The last revision that narrowed `require` or changed `agent` or `team`. Personal keys are
         /// suspended until their user has signed in with it or a later one.
-        4 claims_changed_at: u64,
+        4 claims_revision: u64,
     }
 
     /// A change that waits for a second admin.
@@ -108,7 +108,7 @@ impl IssuerState {
     pub(crate) fn accepts(&self, origin: &UserCredential) -> bool {
         origin.issuer.revision
             >= if origin.is_personal_key {
-                self.trusted_since
+                self.first_trusted_revision
             } else {
                 self.revision
             }

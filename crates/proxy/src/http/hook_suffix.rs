@@ -5,12 +5,12 @@
 
 const MARKER: &str = "~hooks";
 
-/// Returns the key suffix which claims that hooks check all tools other than `exceptions`.
-pub fn hook_claim(exceptions: &[&str]) -> String {
+/// Returns the key suffix which states that hooks check all tools other than `exceptions`.
+pub fn hook_suffix(exceptions: &[&str]) -> String {
     [[MARKER].as_slice(), exceptions].concat().join("~")
 }
 
-/// Splits a credential into the key and, if it has a claim, the tools that have no hook.
+/// Splits a credential into the key and, if it has the suffix, the tools that have no hook.
 pub fn split(credential: &str) -> (&str, Option<Vec<String>>) {
     match credential.split_once(MARKER) {
         Some((key, rest)) => (key, Some(rest.split('~').skip(1).map(str::to_owned).collect())),
