@@ -92,7 +92,7 @@ def test_agent_has_no_role_and_is_blocked_after_logout(
     key = developer.run("sh", "-c", settings["apiKeyHelper"]).stdout.strip()
     assert "~hooks" not in key, "only the agent itself may claim its hooks"
     assert company.call(key).status == 200
-    assert company.request("/v1/admin/halts", token=key).status in (401, 403)
+    assert company.request("/v1/admin/budgets/list", {}, token=key).status in (401, 403)
 
     hook = settings["hooks"]["PreToolUse"][0]["hooks"][0]["command"]
     call = {"tool_name": "Bash", "tool_input": {"command": "pwd"}, "cwd": str(developer.project)}
@@ -125,7 +125,7 @@ def test_run_keeps_its_budget_at_the_central_proxy(
 def test_setup_warns_if_no_guard_protects_the_login(
     developer: Developer, company: IssuerCluster
 ) -> None:
-    for guard, warns in [("", True), (GUARD, False)]:
+    for guard, warns in [("max_repeat_calls = 0", True), (GUARD, False)]:
         company.put_guard(guard)
         assert ("extends a preset" in developer.run(BINARY, "setup", "gemini").stderr) == warns
 

@@ -204,12 +204,12 @@ def test_revocation_ends_logins_keys_and_streams_on_all_nodes(
         streams = [open_stream(stack, cluster, key, node) for node in NODES for _ in range(70)]
         started = time.monotonic()
         cluster.cli("access", "identity", "revoke", f"org/acme/{role}/{ada.name}", "--reason=left")
+        returned = time.monotonic() - started
         for stream in streams:
             wait_for_end(stream)
+        ended = time.monotonic() - started
         assert statuses() == {401}
-        print(
-            f"{len(streams)} streams and all credentials ended in {time.monotonic() - started:.2f} s"
-        )
+        print(f"the CLI returned after {returned:.2f} s, and all streams ended after {ended:.2f} s")
     assert cluster.try_sign_in(ada.name).status == 403
     assert reason(cluster, other_key) == ""
 

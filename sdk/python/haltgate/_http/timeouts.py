@@ -149,7 +149,7 @@ def _parse_http2(connection: Any, stream_id: int, received: list[Any]) -> Any:
     return status, headers, lambda: b"".join(connection._receive_response_body(request, stream_id))
 
 
-def _record(tcp: Any, read: Callable[..., bytes], *args: Any, **kwargs: Any) -> bytes:
+def _record(tcp: socket.socket, read: Callable[..., bytes], *args: Any, **kwargs: Any) -> bytes:
     """Calls `read`, which receives from the socket `tcp`."""
     if not (late := _current.get()) or late.source is not tcp:
         return read(*args, **kwargs)

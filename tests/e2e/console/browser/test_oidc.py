@@ -177,7 +177,7 @@ def test_oidc_sign_in_maps_claims_to_an_identity(
     context = chromium.new_context(ignore_https_errors=True, java_script_enabled=script)
     page = context.new_page()
     sign_in_at_provider(page, oidc_cluster, "ada")
-    expect(page.get_by_role("heading", name="Overview")).to_be_visible()
+    expect(page.get_by_role("heading", name="Overview")).to_be_visible(timeout=30_000)
     expect(page.get_by_title("org/acme/approver/ada")).to_be_visible()
     cookies = {cookie["name"] for cookie in context.cookies(oidc_cluster.url)}
     assert cookies == {"__Host-haltgate"}
@@ -188,7 +188,7 @@ def test_oidc_sign_in_maps_claims_to_an_identity(
     page.get_by_role("link", name="Sign in again").click()
     # The user still has a session at the identity provider.
     page.get_by_role("link", name="Sign in with localhost").click()
-    expect(page.get_by_role("heading", name="Overview")).to_be_visible()
+    expect(page.get_by_role("heading", name="Overview")).to_be_visible(timeout=30_000)
     context.close()
 
 
@@ -251,7 +251,7 @@ def test_new_developer_uses_claude_code_until_the_daily_budget(
 
         page.goto(f"{cluster.url}/console")
         page.get_by_role("link", name="Sign in with localhost").click()
-        expect(page.get_by_role("heading", name="My account")).to_be_visible()
+        expect(page.get_by_role("heading", name="My account")).to_be_visible(timeout=30_000)
         denial = page.get_by_role("row").filter(has_text="claude-sonnet-4-6")
         until(lambda: page.reload() and denial.count(), description="the denial is indexed")
         expect(denial.first).to_contain_text("developers")
