@@ -68,13 +68,8 @@ pub fn command_line(pid: u32) -> Option<Vec<String>> {
         (fs::read(format!("/proc/{pid}/cmdline")).ok()?, '\0')
     } else {
         let mut ps = std::process::Command::new("/bin/ps");
-        (
-            ps.args(["-ww", "-o", "args=", "-p", &pid.to_string()])
-                .output()
-                .ok()?
-                .stdout,
-            ' ',
-        )
+        let output = ps.args(["-ww", "-o", "args=", "-p", &pid.to_string()]).output();
+        (output.map(|output| output.stdout).ok()?, ' ')
     };
     Some(
         String::from_utf8_lossy(&bytes)
