@@ -218,8 +218,12 @@ impl World {
     fn new((command, limit): (&str, Option<i128>)) -> Self {
         let mut world = Self {
             limit,
+            // A period that starts at time zero has the same key as the balance without a period,
+            // which stores the reservations. A real clock is never that early.
+            seconds: 60,
             ..Self::default()
         };
+        world.send_to_both(&format!("at {}s", world.seconds));
         for command in SETUP.split(';').chain([command]).chain(SESSIONS.split(';')) {
             let reply = world.send_to_both(command);
             world.check(!reply.contains(':'), "the setup was refused");
