@@ -251,7 +251,7 @@ def test_failed_poll_cuts_the_request_of_an_ended_run(
     with haltgate.run() as run:
         time_out(httpx, server)
     with monkeypatch.context() as patch:
-        patch.setattr(run._transport._credentials, "headers", [("authorization", "Bearer wrong")])
+        patch.setattr(run._transport._credentials.api_key, "current", lambda: "wrong")
         run._transport.close(timeout=60)
         until(lambda: server.requests[0].disconnected)
 
