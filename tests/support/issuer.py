@@ -100,7 +100,7 @@ class MockIssuer(ThreadingHTTPServer):
         return self._file(settings | changes)
 
     def login_settings(self, **changes: Any) -> str:
-        """Returns an issuer file for people. A change with the value `None` removes its key."""
+        """Returns a login issuer's file. A change with the value `None` removes its key."""
         settings = {
             "client_id": CLIENT_ID,
             "allow_everyone": True,
@@ -140,7 +140,7 @@ class MockIssuer(ThreadingHTTPServer):
         return self.token(**claims | options)
 
     def add_user(self, name: str, **claims: Any) -> None:
-        """Adds or replaces a user, who becomes the current user."""
+        """Adds or replaces a user, and selects that user."""
         standard = {"sub": f"id-{name}", "preferred_username": name, "team": "dev", "groups": []}
         self.users[name], self.current_user = standard | claims, name
 
@@ -148,7 +148,7 @@ class MockIssuer(ThreadingHTTPServer):
         del self.users[name]
 
     def grant(self, **fields: str) -> str:
-        """Returns a new code or token that stands for `fields`."""
+        """Returns a new code or token for `fields`."""
         secret = secrets.token_hex(16)
         self._grants[secret] = fields
         return secret

@@ -1,6 +1,6 @@
 //! `haltgate hook --print-key`: the command from which a coding agent gets its key for the proxy.
 //!
-//! The agent runs it before any hook, and again every few minutes. It therefore judges from the
+//! The agent runs it before any hook, and again every few minutes. It therefore decides from the
 //! agent's settings and arguments whether the hooks are enabled. If in doubt, it leaves out the
 //! [`hook_suffix`], and the proxy checks the tool calls too.
 

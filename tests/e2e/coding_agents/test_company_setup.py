@@ -1,4 +1,4 @@
-"""Tests `setup`, `run` and `hook` for a user who has signed in."""
+"""Tests `setup`, `run` and `hook` for a signed-in user."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def company(model: ModelServer) -> Iterator[IssuerCluster]:
 
 @pytest.fixture
 def developer(company: IssuerCluster, tmp_path: Path) -> Iterator[Developer]:
-    """Provides a new user who has signed in, and who is also an operator."""
+    """Provides a new signed-in user with the operator role."""
     company.issuer.current_user = name = uuid.uuid4().hex
     company.issuer.add_user(name, groups=["operators"])
     developer = Developer(tmp_path)
@@ -155,7 +155,7 @@ def test_real_agent_uses_one_session_without_a_provider_key(
     if "run" in commands:
         command = [BINARY, "run", "--", *command]
     elif agent.name not in ("claude-code", "codex"):
-        # With this option, the run adds no hooks of its own.
+        # With this option, the run adds no hooks.
         command = [BINARY, "run", "--no-tool-checks", "--", *command]
     if "setup" in commands:
         developer.haltgate("setup", agent.name)

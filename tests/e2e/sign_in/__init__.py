@@ -1,1 +1,1 @@
-"""Tests of workloads and people that authenticate with a trusted issuer."""
+"""Tests of workloads and users that authenticate with a trusted issuer."""

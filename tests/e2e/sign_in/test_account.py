@@ -25,7 +25,7 @@ NODES = range(3)
 
 
 class User:
-    """A person who has signed in. By default, the name and the team are new."""
+    """A signed-in user. By default, the name and the team are new."""
 
     def __init__(self, cluster: IssuerCluster, *groups: str, name: str = "") -> None:
         self.cluster, self.name = cluster, name or f"u{uuid.uuid4().hex[:12]}"

@@ -23,7 +23,7 @@ pub struct ModelSettings {
     pub values: Vec<(Vec<&'static str>, Value)>,
     /// The file for these settings, if it is not the one with the hooks.
     pub file: Option<PathBuf>,
-    /// What the user must still do.
+    /// The remaining steps for the user.
     pub warning: Option<String>,
 }
 

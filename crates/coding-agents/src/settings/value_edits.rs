@@ -86,7 +86,7 @@ fn edit_toml(text: &str, keys: &[String], value: Option<&Value>) -> Option<Strin
     Some(with_line_endings_of(text, document.to_string()))
 }
 
-/// Returns a subtable. If it is missing, it is added, but it has no header of its own.
+/// Returns a subtable. If it is missing, it is added without a header.
 pub fn table<'a>(parent: &'a mut dyn TableLike, name: &str) -> Option<&'a mut dyn TableLike> {
     if !parent.contains_key(name) {
         let mut table = Table::new();

@@ -33,7 +33,7 @@ pub(super) struct OAuthClient {
     http: reqwest::Client,
 }
 
-/// An issuer through which people can sign in.
+/// A login issuer.
 #[derive(Deserialize)]
 pub(super) struct Issuer {
     pub name: String,
