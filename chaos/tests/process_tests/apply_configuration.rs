@@ -50,7 +50,9 @@ fn signed_apply_converges_and_keeps_spending() {
 
     assert_eq!(apply(&cluster, "admin", "[organizations.other]", &[]), 0);
     assert_eq!(apply(&cluster, "admin", "[organizations.other]", &["--prune"]), 4);
-    assert_eq!(apply(&cluster, "admin", TENANTS, &["--prune"]), 4);
+    assert_eq!(apply(&cluster, "admin", TENANTS, &["--prune"]), 3);
+    let resume = "organizations.acme.suspended = false";
+    assert_eq!(apply(&cluster, "admin", resume, &[]), 1);
     assert_eq!(run("haltgate apply --export"), exported);
     assert_eq!(
         cluster.cli_json("admin", &["budget", "show", "bot"])["spent"],

@@ -276,6 +276,26 @@ async fn cluster_is_restored_from_last_surviving_node() {
 }
 
 #[test]
+fn digest_covers_the_manifest() {
+    let cluster = Cluster::launch(1, "");
+    cluster.set_budget("org/acme", "1.00");
+    cluster.wait_idle();
+    let backup = run_json(&cluster, "haltgate cluster backup saved");
+    let [name, digest] = ["name", "digest"].map(|key| backup[key].as_str().unwrap());
+    let check = format!("haltgate cluster restore saved --check --digest {digest}");
+    run_expecting(&cluster, &check, 0);
+
+    // These changes would hide the removal of the start of the audit log, or of all of it.
+    let path = cluster.dir().join(format!("saved/backups/{name}.json"));
+    let intact = fs::read_to_string(&path).unwrap();
+    let field = |value: &str| format!("\"first_sequence\": {value}");
+    for first in ["2", "null"] {
+        fs::write(&path, intact.replace(&field("1"), &field(first))).unwrap();
+        assert!(run_expecting(&cluster, &check, 1).contains("does not match --digest"));
+    }
+}
+
+#[test]
 fn backups_are_incremental_and_every_file_is_verified() {
     let mut cluster = Cluster::launch(1, "");
     let mut copied = 0;

@@ -87,7 +87,10 @@ fn spans(exported: &Receiver<Span>, names: &[&str]) -> Vec<Span> {
 }
 
 async fn traced_call(cluster: &Cluster, node: usize, session: &str, number: u64, traceparent: &str) {
-    let mut request = Request::new(search_call(session, number));
+    let mut request = Request::new(sp::PreExecRequest {
+        params_json: format!(r#"{{"n":{number},"query":"confidential"}}"#).into_bytes(),
+        ..search_call(session, number)
+    });
     request
         .metadata_mut()
         .insert("traceparent", traceparent.parse().unwrap());
@@ -121,6 +124,7 @@ async fn forwarded_call_produces_one_trace() {
     let (exported, trace) = trace.await.unwrap();
     assert_eq!(haltgate_decision::hex(&trace[0].parent), "00f067aa0ba902b7");
     assert!(trace[0].attributes.contains("ALLOW"), "{trace:?}");
+    assert!(!format!("{trace:?}").contains("confidential"), "{trace:?}");
     // The first two spans come from the follower, and `propose` comes from the leader.
     assert_eq!(trace[0].node, trace[1].node);
     assert_ne!(trace[1].node, trace[2].node);

@@ -39,7 +39,7 @@ pub struct Plan {
     /// The changes that an organization's policy keys prevent. The plan only tightens the budgets
     /// and suspensions of those organizations.
     pub blocked: Vec<ValidationError>,
-    /// The scopes that the file would resume, but that someone else has halted.
+    /// The scopes that stay halted although the file does not suspend them.
     pub kept_halts: Vec<Scope>,
 }
 
@@ -187,7 +187,7 @@ fn issuer_stages(current: &State, target: &State) -> [Stage; 2] {
     for (name, new) in to {
         let stage = match from.get(name) {
             Some(old) if old == new => continue,
-            Some(old) if old.only_widens(new) => &mut narrow,
+            Some(old) if old.includes(new) => &mut narrow,
             Some(_) | None => &mut widen,
         };
         let message = Box::new(issuer::to_message(new.clone()));
@@ -211,10 +211,9 @@ fn merge(target: &mut State, declared: &State, prune: bool) -> Vec<Scope> {
             }
             issuers.extend(declared.clone());
         }
-        match new
-            .suspended
-            .or((prune && settings.is_suspended()).then_some(false))
-        {
+        match new.suspended {
+            // The suspension may come from another file, so omitting the key does not end it.
+            None if prune && settings.is_suspended() => kept_halts.push(scope.clone().into()),
             Some(false) if settings.has_other_halt => kept_halts.push(scope.clone().into()),
             Some(false) if settings.is_halted_by_other_owner => {
                 kept_halts.push(scope.clone().into());

@@ -216,13 +216,20 @@ fn pruning_suspends_an_omitted_organization_and_keeps_its_budgets() {
          [organizations.gone]
          budgets.total.amount = 1
          guard.max_total_calls = 1";
-    let expected = [
-        "suspend org/gone",
-        "delete org/gone",
-        "delete budget/all",
-        "resume org/a/agent/listed",
-    ];
+    let expected = ["suspend org/gone", "delete org/gone", "delete budget/all"];
     assert_eq!(commands(old, "[organizations.a.agents.listed]"), expected);
+}
+
+#[test]
+fn suspension_ends_only_if_the_file_says_so() {
+    let old = "organizations.a.suspended = true";
+    let plan = Plan::new(&parse(old), &parse("[organizations.a]"), Cluster, true).unwrap();
+    assert_eq!(describe_plan(&plan), [""; 0]);
+    assert_eq!(plan.kept_halts, ["org/a".parse().unwrap()]);
+    assert_eq!(
+        commands(old, "organizations.a.suspended = false"),
+        ["resume org/a"]
+    );
 }
 
 #[test]

@@ -44,7 +44,7 @@ pub struct OpenOptions {
     pub location: Location,
     /// The name of the backup, or `None` for the newest one.
     pub name: Option<String>,
-    /// The digest that the state must have.
+    /// The digest that the backup must have.
     pub digest: Option<Digest>,
     /// Whether to skip the verification of the audit log.
     pub state_only: bool,
@@ -104,9 +104,10 @@ pub async fn create(remote: &Remote, options: &CreateOptions) -> Result<Restorab
         name,
         chain_id: chain_id.clone(),
         head_sequence: backup.head.sequence,
-        digest: backup.digest().to_string(),
+        state_digest: backup.digest().to_string(),
         first_sequence: None,
         unsealed: Vec::new(),
+        file_hash: [0; 32],
     };
     let mut log_action = LogAction::Skipped;
     if !options.state_only {
@@ -120,7 +121,7 @@ pub async fn create(remote: &Remote, options: &CreateOptions) -> Result<Restorab
             new_entries: copied.new_entries,
         };
     }
-    catalog.add(&manifest, file.path()).await?;
+    catalog.add(&mut manifest, file.path()).await?;
     if let Err(error) = remote.call(admin::ClusterConfirmBackupRequest {}).await {
         output::warning(&format!(
             "the backup was stored, but the cluster's metrics will not show it: {error}"
@@ -209,21 +210,21 @@ async fn warn_about_other_clusters(catalog: &BackupCatalog, newest: &Manifest) {
     }
 }
 
-/// Checks that an intact state matches `--digest`, its manifest and the stored audit log.
+/// Checks that the manifest matches `--digest`, an intact state and the stored audit log.
 async fn verify(
     options: &OpenOptions,
     storage: &ObjectStorage,
     backup: &Backup,
     manifest: &Manifest,
 ) -> Result<LogAction, ToolError> {
-    let (name, digest, head) = (&manifest.name, backup.digest(), &backup.head);
+    let (name, digest, head) = (&manifest.name, manifest.digest(), &backup.head);
     if options.digest.is_some_and(|expected| expected != digest) {
         return Err(ToolError::DigestMismatch {
             name: name.clone(),
             digest,
         });
     }
-    if manifest.digest != digest.to_string()
+    if manifest.state_digest != backup.digest().to_string()
         || manifest.chain_id != head.chain_id
         || manifest.head_sequence != head.sequence
     {

@@ -229,17 +229,9 @@ details! {
     /// The entries `from` to `to`, inclusive, are being deleted from the nodes.
     43 Pruned for AuditPruned { 0 from: u64, 1 to: u64 } => format!("entries {from} to {to}");
 
-    /// A signing key was registered. See [`KeyChange`](crate::KeyChange).
+    /// A signing key was registered.
     50 KeyRegistered for KeyRegistered { #[cbor(with = "minicbor::bytes")] 0 public_key: [u8; 32], 1 node: String }
         => format!("public={} node={node}", Base64::encode_string(public_key));
-    /// A signing key replaced the key with the ID `replaces`, which signed the change.
-    51 KeyRotated for KeyRotated {
-        #[cbor(with = "minicbor::bytes")] 0 public_key: [u8; 32], 1 node: String, 2 replaces: String,
-        #[cbor(with = "minicbor::bytes")] 3 signature: [u8; 64],
-    } => format!(
-        "public={} replaces={replaces} signature={} node={node}",
-        Base64::encode_string(public_key), Base64::encode_string(signature),
-    );
     /// A signing key was retired.
     52 KeyRetired for KeyRetired { 0 key_id: String } => key_id;
     /// The cluster's membership changed. `change` is the description that a user signs.

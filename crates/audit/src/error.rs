@@ -90,12 +90,9 @@ pub enum Error {
     /// The key ring already has `max` keys.
     #[error("too many signing keys: the limit is {max}")]
     TooManyKeys { max: u64 },
-    /// The `detail` is not a valid [`KeyChange`](crate::KeyChange).
-    #[error("malformed record of a signing key's registration or rotation")]
+    /// The `detail` of an entry about a signing key does not match the entry's kind.
+    #[error("malformed record of a signing key's registration or retirement")]
     KeyChangeMalformed,
-    /// A key rotation lacks a valid signature by the old key.
-    #[error("the key rotation is not signed by the old signing key")]
-    KeyChangeSignature,
     /// The bytes are not an encoded ticket.
     #[error("malformed ticket: pass the signed ticket from the ALLOW response unchanged")]
     TicketMalformed,

@@ -32,11 +32,8 @@ haltgate_decision::string_enum! {
         15 HaltEngaged "halt_engaged",
         /// A halt was released.
         16 HaltReleased "halt_released",
-        /// A node's public key was added to the key ring. `detail` is a
-        /// [`KeyChange`](crate::KeyChange).
+        /// A node's public key was added to the key ring.
         17 KeyRegistered "key_registered",
-        /// A node's public key was replaced. `detail` is a [`KeyChange`](crate::KeyChange).
-        18 KeyRotated "key_rotated",
         /// The cluster's membership changed.
         19 MembershipChanged "membership_changed",
         /// A request failed authentication or authorization.

@@ -81,7 +81,7 @@ pub mod crypto;
 pub mod transparency;
 
 pub use chain::{ChainHead, Linked, link};
-pub use crypto::keyring::{KeyChange, KeyRing, PublicKey};
+pub use crypto::keyring::{KeyRing, PublicKey};
 pub use crypto::signer::Signer;
 pub use detail::Detail;
 pub use entry::Entry;

@@ -14,8 +14,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::canonical_encoding;
 use crate::chain::ChainHead;
-use crate::crypto::keyring::{KeyChange, KeyRing};
+use crate::crypto::keyring::KeyRing;
 use crate::crypto::signer::{is_bootstrap_key, key_id};
+use crate::detail::Detail;
 use crate::entry::{Entry, entry_id};
 use crate::error::{ChainError, Error};
 use crate::kind::Kind;
@@ -323,11 +324,8 @@ impl Verifier {
             hash,
             previous_hash: entry.previous_hash,
             has_valid_id,
-            key_change: matches!(
-                entry.kind,
-                Kind::KeyRegistered | Kind::KeyRotated | Kind::KeyRetired
-            )
-            .then(|| Box::new(entry.clone())),
+            key_change: matches!(entry.kind, Kind::KeyRegistered | Kind::KeyRetired)
+                .then(|| Box::new(entry.clone())),
         });
         if let Some(tree) = &mut self.tree {
             tree.push(&hash);
@@ -378,16 +376,16 @@ impl Verifier {
             return true;
         }
         let registered = self.pending.iter().find_map(|entry| {
-            let change = entry.key_change.as_deref()?;
-            let key = KeyChange::from_detail(&change.detail).filter(|key| key.replaces.is_none())?;
-            (key_id(&key.public) == seal.key_id).then_some((key, entry.sequence))
+            let Detail::KeyRegistered { public_key, node } = &entry.key_change.as_deref()?.detail else {
+                return None;
+            };
+            (key_id(public_key) == seal.key_id).then_some((*public_key, node, entry.sequence))
         });
-        let Some((key, sequence)) = registered else {
+        let Some((public, node, sequence)) = registered else {
             return false;
         };
         // Any error is reported later, when the registering entry is sealed.
-        let chain_id = self.chain_id().to_owned();
-        let _ = self.ring.change(&key, &chain_id, sequence);
+        let _ = self.ring.register(public, node, sequence);
         true
     }
 

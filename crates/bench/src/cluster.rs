@@ -81,7 +81,6 @@ async fn measure(
     let count = u64::from(options.connections);
     // This task also waits at the barrier, because it measures the resource usage.
     let barrier = Arc::new(Barrier::new(usize::try_from(count + 1).unwrap_or(usize::MAX)));
-    let warmup = Duration::from_secs(options.warmup_seconds);
     let window = Duration::from_secs(options.seconds);
     let targets = match options.spread {
         true => cluster.indexes().collect(),
@@ -117,11 +116,11 @@ async fn measure(
             },
             (in_flight, _) => Schedule::Stream(in_flight),
         };
-        let running = connection.run(schedule, barrier.clone(), warmup, window);
+        let running = connection.run(schedule, barrier.clone(), window);
         connections.push(tokio::spawn(running));
     }
     barrier.wait().await;
-    tokio::time::sleep(warmup).await;
+    tokio::time::sleep(crate::WARMUP).await;
     let leader = cluster.process_id(cluster.leader().await?).unwrap_or_default();
     output::note(&format!("measurement started; the leader is process {leader}"));
     let before = ResourceUsage::measure(cluster).await?;
@@ -195,13 +194,7 @@ enum Schedule {
 impl Connection {
     /// Waits at the barrier for the other connections, and then sends calls during the warmup and
     /// the measurement window.
-    async fn run(
-        mut self,
-        schedule: Schedule,
-        barrier: Arc<Barrier>,
-        warmup: Duration,
-        window: Duration,
-    ) -> Measurements {
+    async fn run(mut self, schedule: Schedule, barrier: Arc<Barrier>, window: Duration) -> Measurements {
         // Establish the connection before the measurement starts.
         let first = sp::GetSessionStateRequest {
             session_id: self.node.sessions.id(Pool::Healthy, 0),
@@ -209,7 +202,7 @@ impl Connection {
         };
         let connected = self.node.client.get_session_state(first).await;
         barrier.wait().await;
-        let start = Instant::now() + warmup;
+        let start = Instant::now() + crate::WARMUP;
         let mut measurements = self.send_calls(schedule, start, start + window).await;
         if let Err(status) = connected {
             measurements.record_error(describe(&status));

@@ -19,6 +19,9 @@ use std::time::{Duration, Instant};
 pub use call_generator::{Call, Calls, Pool, SharedCounters};
 pub use measurements::Measurements;
 
+/// How long calls are sent before the measurement starts, as the workload specifies.
+pub const WARMUP: Duration = Duration::from_secs(2);
+
 /// A connection to the system under test.
 pub trait Decider: Send {
     /// The error for a call that did not receive a response.

@@ -271,7 +271,7 @@ pub enum Command {
     /// The sidecar runs in the foreground on the agents' machine and holds the cluster credential.
     /// It identifies each agent by the user or group ID of its process. If you use the reference
     /// client, create it with `fallback_mode=False`, or it may run tools while the sidecar is down.
-    /// See docs/how-to/connect-a-shackle-client.md.
+    /// See docs/how-to/migrate.md.
     #[command(after_help = examples![
         "haltgate sidecar",
         "haltgate sidecar --config sidecar.toml --socket /run/shackle/http.sock --frame-socket /run/shackle/frames.sock",

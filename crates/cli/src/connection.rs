@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
+use haltgate_audit::signed_command::parse_user;
 use haltgate_client::remote::{
     APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Authentication, Remote, RemoteOptions,
 };
 use haltgate_client::{Client, Credentials};
 use haltgate_decision::{NanoUsd, OrganizationId};
 use haltgate_local_node::local_node;
-use haltgate_server::identity::Identity;
 use haltgate_state_machine::Owner;
 
 use crate::args::{OwnerArgs, RemoteArgs};
@@ -75,7 +75,8 @@ impl RemoteArgs {
     }
 
     /// Returns the identity that determines a command's defaults. For a login with several roles,
-    /// one that can make changes comes first, and then a cluster-wide one.
+    /// one that can make changes comes first, and then a cluster-wide one. A node ranks the roles
+    /// for each RPC instead, but the defaults are needed before the RPC is known.
     pub fn identity(&self) -> Option<String> {
         let Some(login) = &self.login else {
             return Some(self.credentials().ok()?.name().ok()?.1);
@@ -94,10 +95,7 @@ impl RemoteArgs {
     /// Returns the user's organization, or `None` for a cluster-wide role.
     pub fn own_organization(&self) -> Option<OrganizationId> {
         let identity = self.identity()?;
-        match &self.login {
-            Some(login) if identity.starts_with("org/") => OrganizationId::parse(&login.organization).ok(),
-            Some(_) | None => Identity::parse_user(&identity).ok()?.organization().cloned(),
-        }
+        OrganizationId::parse(parse_user(&identity)?.0?).ok()
     }
 
     /// Returns whether the user has signed in, but has no role.
@@ -133,7 +131,7 @@ impl RemoteArgs {
 
 /// Returns the role in `org/ORG/ROLE/NAME` or `cluster/ROLE/NAME`.
 fn role(identity: &str) -> &str {
-    identity.rsplit('/').nth(1).unwrap_or_default()
+    parse_user(identity).map_or("", |(_, role)| role)
 }
 
 impl OwnerArgs {

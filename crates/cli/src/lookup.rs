@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use haltgate_client::remote::Remote;
-use haltgate_decision::AttributeValue;
+use haltgate_decision::{AttributeValue, Attribution};
 use haltgate_state_machine::SessionOwner;
 use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
@@ -93,7 +93,7 @@ pub async fn only_session(remote: &Remote, argument: &str) -> Result<String, Cli
 async fn known_sessions(remote: &Remote, argument: &str, among: Among) -> Result<Vec<Candidate>, CliError> {
     let mut known = current_sessions(remote).await?;
     if among != Among::Current {
-        known.extend(earlier_sessions(remote, argument, among).await?);
+        known.extend(earlier_sessions(remote, argument, among, &known).await?);
     }
     Ok(known)
 }
@@ -234,10 +234,13 @@ async fn current_sessions(remote: &Remote) -> Result<Vec<Candidate>, CliError> {
         },
         agent: agent_path(
             &session.organization_id,
-            SessionOwner::new(
-                AttributeValue::parse(&session.team).ok(),
-                AttributeValue::parse(&session.user).ok(),
-            ),
+            match session.run.parse::<haltgate_state_machine::RunId>() {
+                Ok(run) => run.owner,
+                Err(_) => SessionOwner::new(
+                    AttributeValue::parse(&session.team).ok(),
+                    AttributeValue::parse(&session.user).ok(),
+                ),
+            },
             &session.agent_id,
         ),
         id: session.session_id,
@@ -262,7 +265,12 @@ async fn current_sessions(remote: &Remote) -> Result<Vec<Candidate>, CliError> {
 /// Returns the sessions in the search index that match an argument. If the index is unavailable or
 /// behind, this fails for [`Among::AllOrFail`]. Otherwise, it prints a warning and returns the
 /// sessions that were found.
-async fn earlier_sessions(remote: &Remote, argument: &str, among: Among) -> Result<Vec<Candidate>, CliError> {
+async fn earlier_sessions(
+    remote: &Remote,
+    argument: &str,
+    among: Among,
+    current: &[Candidate],
+) -> Result<Vec<Candidate>, CliError> {
     let is_name = !argument.starts_with(SESSION_ID_PREFIX);
     let mut request = AuditFindSessionsRequest {
         query: argument.to_owned(),
@@ -289,16 +297,30 @@ async fn earlier_sessions(remote: &Remote, argument: &str, among: Among) -> Resu
                 return Ok(found);
             }
         };
-        found.extend(page.sessions.into_iter().map(|session| Candidate {
-            agent: agent_path(
-                &session.organization_id,
-                SessionOwner::of(&session.attribution.parse().unwrap_or_default()),
-                &session.agent_id,
-            ),
-            // Only the replicated state says reliably that a session is open.
-            recency: Recency::Ended(session.last_activity_ns),
-            id: session.session_id,
-            name: session.name,
+        found.extend(page.sessions.into_iter().map(|session| {
+            let Attribution { team, user, .. } =
+                session.attribution.parse::<Attribution>().unwrap_or_default();
+            let path = |team| {
+                agent_path(
+                    &session.organization_id,
+                    SessionOwner::new(team, user.clone()),
+                    &session.agent_id,
+                )
+            };
+            // The index records a session's team, which the run of a personal key does not have.
+            let personal = Some(path(None)).filter(|agent| {
+                user.is_some()
+                    && current
+                        .iter()
+                        .any(|known| known.name == session.name && known.agent == *agent)
+            });
+            Candidate {
+                agent: personal.unwrap_or_else(|| path(team)),
+                // Only the replicated state says reliably that a session is open.
+                recency: Recency::Ended(session.last_activity_ns),
+                id: session.session_id,
+                name: session.name,
+            }
         }));
         if page.next_page_token.is_empty() {
             let is_behind = !page.index_problem.is_empty() || page.indexed_sequence < page.head_sequence;

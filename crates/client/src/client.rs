@@ -4,6 +4,7 @@
 //! verdict (ALLOW, DENY or approval required) with `pre_exec`, and afterward it reports the outcome
 //! with `post_exec`.
 
+use std::any::Any;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use tonic::{Response, Status, Streaming};
 
 use crate::bearer_token::{Bearer, TokenFile, TokenSource};
 use crate::connection_pool::Pool;
+use crate::malformed_verdict;
 use crate::retry::RetryPolicy;
 use crate::session_watch::SessionWatch;
 use crate::tls::{Credentials, OpenError};
@@ -289,10 +291,19 @@ impl Client {
     async fn send<M: Unary>(&self, message: &M, timeout: Duration) -> Result<Response<M::Reply>, Status> {
         let authorization = self.authorization.as_ref();
         let policy = self.retry_policy(M::RPC, timeout);
-        match self.is_multiplexed && matches!(M::RPC, Rpc::PreExec | Rpc::PostExec) {
-            true => self.pool.call_multiplexed(authorization, message, policy).await,
-            false => self.pool.call_as(authorization, message, policy).await,
+        let mut response = match self.is_multiplexed && matches!(M::RPC, Rpc::PreExec | Rpc::PostExec) {
+            true => self.pool.call_multiplexed(authorization, message, policy).await?,
+            false => self.pool.call_as(authorization, message, policy).await?,
+        };
+        let request: &dyn Any = message;
+        let reply: &mut dyn Any = response.get_mut();
+        if let (Some(request), Some(verdict)) = (
+            request.downcast_ref::<sp::PreExecRequest>(),
+            reply.downcast_mut::<sp::PreExecResponse>(),
+        ) {
+            malformed_verdict::sanitize(request, verdict);
         }
+        Ok(response)
     }
 
     /// Keeps a session alive. The response indicates whether the session is halted.

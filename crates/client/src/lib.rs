@@ -72,6 +72,7 @@ mod bearer_token;
 mod client;
 mod connection_pool;
 mod leader_search;
+mod malformed_verdict;
 mod multiplex;
 pub mod remote;
 mod retry;

@@ -181,7 +181,8 @@ impl Remote {
             remote: self,
             items: self.subscribe(request).await?,
             request,
-            position: (0, false),
+            last: 0,
+            is_sealed: false,
         })
     }
 }
@@ -192,14 +193,16 @@ pub struct AuditStream<'a> {
     remote: &'a Remote,
     request: AuditStreamRequest,
     items: Streaming<AuditStreamResponse>,
-    /// The sequence number of the last entry that was returned, and whether a seal has followed it.
-    position: (u64, bool),
+    /// The sequence number of the last entry that was returned.
+    last: u64,
+    /// Whether a seal has followed that entry.
+    is_sealed: bool,
 }
 
 impl AuditStream<'_> {
     /// Returns the next entry or seal, or `None` at the end.
     pub async fn message(&mut self) -> Result<Option<AuditStreamResponse>, Status> {
-        let (mut is_resumed, (last, is_sealed)) = (false, self.position);
+        let (mut is_resumed, last) = (false, self.last);
         loop {
             let message = match self.items.message().await {
                 Err(status) if self.remote.can_resume(&status) => {
@@ -214,9 +217,9 @@ impl AuditStream<'_> {
             };
             match message.as_ref().and_then(|message| message.item.as_ref()) {
                 Some(Item::Entry(entry)) if is_resumed && entry.sequence == last => continue,
-                Some(Item::Seal(_)) if is_resumed && is_sealed => continue,
-                Some(Item::Entry(entry)) => self.position = (entry.sequence, false),
-                Some(Item::Seal(_)) => self.position = (last, true),
+                Some(Item::Seal(_)) if is_resumed && self.is_sealed => continue,
+                Some(Item::Entry(entry)) => (self.last, self.is_sealed) = (entry.sequence, false),
+                Some(Item::Seal(_)) => self.is_sealed = true,
                 None => {}
             }
             return Ok(message);

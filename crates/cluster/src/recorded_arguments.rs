@@ -72,11 +72,12 @@ pub struct NewRecord {
     pub digest: Digest,
     pub params: MarkedParams,
     pub attributes: Option<CallAttributes>,
+    pub purpose: Option<String>,
     pub called_at: Timestamp,
     pub retention: DurationNs,
-    /// Removes the secrets from `params` and `attributes`, in the background. The caller supplies
-    /// this function so that this crate does not depend on the inspectors.
-    pub redact: fn(&MarkedParams, Option<CallAttributes>) -> Option<RedactedInputs>,
+    /// Removes the secrets from `params`, `attributes` and `purpose`, in the background. The caller
+    /// supplies this function so that this crate does not depend on the inspectors.
+    pub redact: fn(&MarkedParams, Option<CallAttributes>, &str) -> Option<RedactedInputs>,
 }
 
 /// The result of a query.
@@ -147,6 +148,7 @@ impl ArgumentRecorder {
         let parts = record.params.secrets.iter().map(String::len);
         let parts = parts.chain([record.params.json.len()]);
         let parts = parts.chain(record.attributes.as_ref().map(CallAttributes::size));
+        let parts = parts.chain(record.purpose.as_ref().map(String::len));
         match memory.try_acquire(caller, parts.fold(QUEUED_RECORD_BYTES, usize::saturating_add)) {
             Some(permit) => {
                 self.queue.lock().push((record, permit));
@@ -329,7 +331,11 @@ impl ArgumentRecorder {
             add(&self.dropped, 1);
             return None;
         };
-        let inputs = (new.redact)(&new.params, new.attributes)?;
+        let inputs = (new.redact)(
+            &new.params,
+            new.attributes,
+            new.purpose.as_deref().unwrap_or_default(),
+        )?;
         Some(RecordedCall {
             organization: session.organization,
             agent: session.agent,
@@ -344,6 +350,7 @@ impl ArgumentRecorder {
             called_at: new.called_at,
             expires_at: new.called_at.plus(new.retention),
             attributes: inputs.attributes,
+            purpose: inputs.purpose,
         })
     }
 

@@ -1,9 +1,9 @@
 //! The trait that describes how coding agents differ (docs/reference/hooks.md).
 
-mod company;
 mod event;
 mod hook_command;
 mod launch;
+mod model_settings;
 mod profile;
 
 use std::ffi::OsString;
@@ -15,12 +15,12 @@ use haltgate_terminal::output;
 use haltgate_wire::ValidationError;
 use serde_json::Value;
 
-pub use self::company::{CentralProxy, ManagedFile, ModelSettings};
 pub use self::event::{AgentFields, McpContext, member};
 pub use self::hook_command::{
     ApprovalPrompt, CHECK_TIMEOUT, ENV_PROGRAM, FAIL_CLOSED_SUFFIX, HookCommand, HookOrigin,
 };
 pub use self::launch::{Additions, Launch, PendingVariable, RedirectError, SettingsWriter};
+pub use self::model_settings::{CentralProxy, ManagedFile, ModelSettings};
 pub use self::profile::{BLOCK_STATUS, McpNames, Profile, RequestMatcher, SafePrompt};
 use crate::base_urls::{BaseUrlVariable, Upstreams};
 use crate::settings::file_change::FileChange;

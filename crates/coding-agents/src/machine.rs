@@ -1,5 +1,5 @@
 //! Collects the facts about this machine that the hook sends with a call
-//! (`docs/concepts/unsaved-work.md`).
+//! (`docs/reference/signals.md`).
 //!
 //! The hook runs the inspectors only to learn which facts the node will look up. A fact that cannot
 //! be established is left out, which the node treats as unknown. That is why the functions here

@@ -1,7 +1,7 @@
 //! The facts that a client reports about the machine on which a tool would run.
 //!
 //! They are inputs of a call, like its working directory, so inspecting the call again gives the
-//! same result. A fact that is not listed is unknown. `docs/concepts/unsaved-work.md` explains how
+//! same result. A fact that is not listed is unknown. `docs/reference/signals.md` explains how
 //! they are collected and used.
 
 /// The maximum number of items in each list. The inspectors search the lists linearly.

@@ -35,7 +35,9 @@ pub use crate::response::{HttpError, describe_error, read_up_to};
 use crate::response::{REQUEST_TIMEOUT, RESPONSE_BYTES_MAX};
 pub use crate::roots::{roots_at, system_roots};
 use crate::ssrf::{PublicResolver, is_private_host};
-pub use crate::trusted::{client_with_extra_ca, direct_client, is_loopback, probe, trusted_client};
+pub use crate::trusted::{
+    client_with_extra_ca, direct_client, is_loopback, is_secure, probe, trusted_client,
+};
 pub use crate::tunnel::{TunnelClient, UnsupportedProxyError};
 
 /// An HTTP/1.1 client with SSRF protection, which opens a new connection for each request.

@@ -76,6 +76,11 @@ pub async fn probe(address: SocketAddr, path: &str) -> Result<Response<Vec<u8>>,
     read_up_to(response, PROBE_BYTES_MAX).await
 }
 
+/// Returns whether a URL uses HTTPS, or HTTP within this machine.
+pub fn is_secure(url: &Url) -> bool {
+    url.scheme() == "https" || url.scheme() == "http" && is_loopback(url)
+}
+
 /// Returns whether the host of a URL is `localhost` or a loopback address.
 pub fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);

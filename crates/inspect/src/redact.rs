@@ -54,6 +54,18 @@ pub fn redact(params: &MarkedParams) -> Option<Redacted> {
     Some(Redacted { json, truncated })
 }
 
+/// Redacts the detected secrets in free text, and then shortens it to at most `bytes_max` bytes.
+pub fn redact_text(text: &str, bytes_max: usize) -> String {
+    let mut text = Cow::Borrowed(text);
+    remove_from_text(&mut text);
+    let mut text = text.into_owned();
+    if text.len() > bytes_max {
+        text.truncate(text.floor_char_boundary(bytes_max.saturating_sub(ELLIPSIS.len())));
+        text.push_str(ELLIPSIS);
+    }
+    text
+}
+
 /// Returns whether [`redact`] would remove anything from an argument with this name and text.
 pub fn has_secret(name: &str, text: &str) -> bool {
     let original = Value::Object(vec![(name.into(), Value::String(text.into()))]);

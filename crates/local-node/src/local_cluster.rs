@@ -27,7 +27,7 @@ pub(crate) const DEV_SETTINGS: &str = r#"
 audit.record_arguments = "all"
 
 [log]
-level = "warn,openraft::replication=error,openraft::core::heartbeat=error"
+level = "warn,openraft=error"
 
 [cluster]
 bootstrap = true

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::Digest;
+use haltgate_wire::agent::proxy::is_jwt;
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
@@ -305,7 +306,7 @@ fn route<'a, 'h>(
     reply: &mut Reply,
 ) -> Result<(&'a Forwarder, Target, Option<&'h str>), Failure> {
     let (prefix, rest) = target::split_segment(head.uri.path());
-    let path_key = Some(prefix).filter(|prefix| prefix.starts_with("hg_") || workload_token::is_jwt(prefix));
+    let path_key = Some(prefix).filter(|prefix| prefix.starts_with("hg_") || is_jwt(prefix));
     let has_prefix = state.is_single_run() || path_key.is_some();
     let path = if has_prefix { rest } else { head.uri.path() };
     reply.family = target::client_family(&state.config.upstreams, path, &head.headers);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use haltgate_client::TokenSource;
-use haltgate_http_client::{client_with_extra_ca, describe_error, forwarding, is_loopback};
+use haltgate_http_client::{client_with_extra_ca, describe_error, forwarding, is_loopback, is_secure};
 use haltgate_wire::attribution::TAGS_HEADER;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderValue};
@@ -52,7 +52,7 @@ impl Relay {
         let invalid = |reason: &str| StartError::invalid(format_args!("the central proxy {url}"), reason);
         let url = Url::parse(&format!("{}/", url.trim_end_matches('/')))
             .ok()
-            .filter(|url| url.scheme() == "https" || (url.scheme() == "http" && is_loopback(url)))
+            .filter(is_secure)
             .ok_or_else(|| invalid("its URL must start with https://, unless it is on this machine"))?;
         let client = client_with_extra_ca(&url, ca).map_err(|error| invalid(&error.to_string()))?;
         Ok(Self {

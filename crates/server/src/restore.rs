@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use haltgate_audit::Signer;
 use haltgate_cluster::{Clock as _, Entropy as _, SystemClock, SystemEntropy};
+use haltgate_decision::Digest;
 use haltgate_state_machine::command::{Principal, RegisterKey, SetRevocation};
 use haltgate_state_machine::restore::Restore;
 use haltgate_store::{Backup, RestoreTarget, StoreError};
@@ -25,13 +26,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Restores `backup` into the node's data directory and returns the ID of the new cluster. The
 /// identities and certificates in `revoked` are revoked as part of the restore. `on_progress`
-/// receives the number of chunks that have been loaded, and their total number.
+/// receives the number of chunks that have been loaded, and their total number. The new audit log
+/// identifies the backup by `digest`.
 ///
 /// # Errors
 /// Fails if a member is still running, if the data directory is not empty, or if the disk fails.
 pub async fn restore(
     config: &Config,
     backup: &Backup,
+    digest: Digest,
     justification: String,
     revoked: &[String],
     on_progress: impl Fn(u64, u64),
@@ -60,7 +63,7 @@ pub async fn restore(
             public,
         },
         now: SystemClock::default().now(),
-        backup: backup.digest(),
+        backup: digest,
     };
     restoring.finish(backup, &restore, member, on_progress)?;
     Ok(restore.chain_id)

@@ -16,6 +16,8 @@ pub const UNAVAILABLE: &str = "daemon_unavailable";
 /// The reason for a local denial when another attempt has already received the ALLOW for the same
 /// call ID, so that the tool may already have run.
 pub const ALREADY_ALLOWED: &str = "already_allowed";
+/// The prefix of the reasons that a client gives to a response that is not a valid verdict.
+pub const MALFORMED: &str = "malformed_decision:";
 /// The delay before a call is sent again if it is still waiting although it has been approved.
 const APPROVED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -197,10 +199,11 @@ impl Attempt {
         }
     }
 
-    /// Returns whether a denial may have replaced an ALLOW that a node withheld or that was lost.
+    /// Returns whether a denial may have replaced an ALLOW that was withheld, lost or damaged.
     /// The call then holds budget until it is reported as not started.
     pub fn may_hide_allow(response: &sp::PreExecResponse) -> bool {
-        response.verdict() == sp::Verdict::Deny && response.reason_class() == sp::ReasonClass::Stopped
+        response.verdict() == sp::Verdict::Deny
+            && (response.reason_class() == sp::ReasonClass::Stopped || response.reason.starts_with(MALFORMED))
     }
 }
 

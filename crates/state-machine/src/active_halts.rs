@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use haltgate_decision::{GuardId, HaltMode, HaltScope, OrganizationId, SessionId, Timestamp};
 
 use crate::command::{Command, Register};
+use crate::credential_check::has_personal_key;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Fault, GuardMembership, Halt, Read, Rows, Session};
 use crate::scope::{GuardScope, Scope};
@@ -167,7 +168,13 @@ fn session_scopes<'s>(
         [
             own.map(|own| (Scope::Session(own.clone()), id)),
             session.run_id().map(|run| (Scope::Run(run), id)),
+            session.run_id_with_team().map(|run| (Scope::Run(run), None)),
             ordinary_key.map(|key| (Scope::Run(session.run_with_key(key.clone())), None)),
+            ordinary_key.and_then(|key| {
+                let mut run = session.run_id_with_team()?;
+                run.key.clone_from(key);
+                Some((Scope::Run(run), None))
+            }),
         ]
         .into_iter()
         .flatten()
@@ -213,6 +220,7 @@ fn is_new_session_halted(rows: &(impl Rows + ?Sized), register: &Register) -> Re
     let (organization, agent) = (register.organization.clone(), register.agent.clone());
     let mut session = Session::new(organization, agent, BTreeMap::new(), Timestamp::ZERO);
     session.key.clone_from(&register.session_key);
+    session.is_personal = has_personal_key(rows, &register.by)?.then_some(true);
     session.attribution.clone_from(&register.attribution);
     // The request has not been validated, so its guard may be missing or closed to the agent.
     if let Some(named) = &register.guard {

@@ -393,8 +393,8 @@ haltgate_decision::stored! {
         6 max_level: Option<u32>,
         /// The SHA-256 digest of the secret of the child's credential, if it gets one.
         7 secret: Option<Digest>,
-        /// The expiry time of the caller's certificate, if it authenticated with one.
-        8 certificate_expires_at: Option<Timestamp>,
+        /// The latest expiry time that the caller's certificate or JWT permits, if it presented one.
+        8 expires_at_most: Option<Timestamp>,
     }
 
     /// The idempotency key of a command, with a digest that a retry must match.

@@ -5,7 +5,7 @@
 
 use haltgate_decision::Timestamp;
 
-use crate::principal::IssuerRef;
+use crate::principal::{IssuerRef, Principal};
 use crate::row::{Credential, Fault, IssuerState, Read as _, Rows, User};
 
 /// Returns whether a credential is valid, and so is the API key from which it was delegated.
@@ -25,6 +25,16 @@ pub(crate) fn is_valid(
         return Ok(false);
     }
     is_current(credential)
+}
+
+/// Returns whether the caller has presented a personal key.
+pub(crate) fn has_personal_key(rows: &(impl Rows + ?Sized), by: &Principal) -> Result<bool, Fault> {
+    let Some(id) = by.attribution().user.as_ref().and(by.credential.as_ref()) else {
+        return Ok(false);
+    };
+    Ok(rows
+        .get::<Credential>(id)?
+        .is_some_and(|key| key.is_personal_key()))
 }
 
 /// Returns whether a personal key has a new agent or team since a credential was delegated from it.
@@ -49,10 +59,9 @@ pub(crate) fn is_trusted(
     };
     Ok(state.accepts(origin)
         && user.issuer.revision >= state.claims_revision
-        && now < user.sign_in_due
         && state
             .sign_in_interval
-            .is_some_and(|interval| now < user.signed_in_at.plus(interval)))
+            .is_some_and(|interval| now < user.sign_in_deadline(interval)))
 }
 
 /// Returns whether an issuer exists and has this revision.

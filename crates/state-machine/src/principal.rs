@@ -75,6 +75,19 @@ impl SessionOwner {
         Self::new(attribution.team.clone(), attribution.user.clone())
     }
 
+    /// Returns the owner of a caller's runs. Those of a personal key belong to its user alone, so
+    /// that they keep their stops and limits if the issuer reports another team. Any other
+    /// credential's team is part of the owner, because two teams can use the same user names.
+    pub(crate) fn of_runs(attribution: &Attribution, is_personal: bool) -> Option<Box<Self>> {
+        Self::new(
+            attribution
+                .team
+                .clone()
+                .filter(|_| !is_personal || attribution.user.is_none()),
+            attribution.user.clone(),
+        )
+    }
+
     /// Creates an owner, unless both the team and the user are missing.
     pub fn new(team: Option<AttributeValue>, user: Option<AttributeValue>) -> Option<Box<Self>> {
         (team.is_some() || user.is_some()).then(|| Box::new(Self { team, user }))

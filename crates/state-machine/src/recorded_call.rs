@@ -46,6 +46,8 @@ haltgate_decision::stored! {
         11 expires_at: Timestamp,
         /// The other inputs of policy rules, or `None` if they were not recorded.
         12 attributes: Option<CallAttributes>,
+        /// The redacted purpose in the call's proposal, if the call needed approval.
+        13 purpose: Option<String>,
     }
 
     /// The inputs of policy rules that are neither arguments nor in the audit log. Only policy
@@ -100,6 +102,8 @@ pub struct RedactedInputs {
     pub truncated: bool,
     /// The attributes, if they may be recorded.
     pub attributes: Option<CallAttributes>,
+    /// The redacted purpose, unless it is empty.
+    pub purpose: Option<String>,
 }
 
 impl CallAttributes {

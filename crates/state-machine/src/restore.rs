@@ -13,10 +13,10 @@
 //! The cluster gets a new ID. Continuing the old one would roll back the audit chain, which
 //! witnesses treat as an attack, and would make old nodes, tickets and signed commands valid again.
 //!
-//! Service tokens are revoked, because one that was revoked after the backup could otherwise
-//! release the halt. Those that can only engage halts remain, because a pager that cannot stop
-//! agents is a greater risk than an unwanted halt.
-//! Issuers lose their roles for the same reason, and every user must sign in again.
+//! Any credential may have been revoked after the backup. Service tokens and the roles of issuers
+//! end, because they work during the halt. Logins and personal keys end, because an admin cannot
+//! know which of them their users had revoked. Agents' API keys remain, so that a fleet can resume.
+//! They obtain no ALLOW until an admin has reviewed them and released the halt.
 
 use haltgate_audit::signed_command::TrustStore;
 use haltgate_audit::{ChainHead, Detail, Entry, KeyRing, Kind};
@@ -28,8 +28,7 @@ use crate::op;
 use crate::row::key::{answer_range, issuer_range, token_index_range};
 use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::{
-    Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SharedGuard, TokenAccess,
-    Unsettled,
+    Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SharedGuard, Unsettled,
 };
 use crate::row_overlay::Overlay;
 use crate::scope::{GuardScope, Scope};
@@ -223,7 +222,10 @@ impl Restore {
                 Key::TokenIndex(_, id) => revoke_token(ctx, &id)?,
                 Key::Issuer(name) => op::issuer::remove_roles(ctx, &name, REASON)?,
                 Key::IssuerProposal(name) => op::issuer::remove_proposal(ctx, &name)?,
-                Key::User(member) => user::suspend(ctx, &member)?,
+                Key::User(member) => {
+                    user::end_credentials(ctx, &member, Credential::is_personal_key)?;
+                    user::suspend(ctx, &member)?;
+                }
                 // The answer may have been revoked after the backup was taken.
                 Key::Answer(id) => answers::cancel(ctx, &id, REASON)?,
                 // Seals (audit signatures) and notification cursors refer to the old audit chain.
@@ -244,14 +246,11 @@ impl Restore {
     }
 }
 
-/// Revokes a service token, because it may have been revoked after the backup was taken. A token
-/// that can only engage halts is kept, so that a pager can still stop agents.
+/// Revokes a service token, because it may have been revoked after the backup was taken.
 fn revoke_token(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
     let token = ctx.require::<Credential>(id)?;
-    if token.token_access != Some(TokenAccess::HaltsOnly) {
-        let entry = revocation::revoke_token(ctx, token, REASON)?;
-        ctx.record(entry);
-    }
+    let entry = revocation::revoke_token(ctx, token, REASON)?;
+    ctx.record(entry);
     Ok(())
 }
 

@@ -75,7 +75,7 @@ pub use erasure::Erasure;
 pub use guard::{
     BudgetScope, Guard, LatchScope, PauseScope, RecordArguments, ToolLimit, TripPolicy, Unsettled, Window,
 };
-pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, Halts, PendingRelease, SECOND_APPROVAL_TIMEOUT};
+pub use halt::{FirstRequest, HALT_HISTORY_MAX, Halt, HaltChange, Halts, SECOND_APPROVAL_TIMEOUT};
 use haltgate_audit::signed_command::TrustStore;
 use haltgate_audit::{KeyRing, Seal};
 use haltgate_decision::GuardId;

@@ -7,6 +7,7 @@
 use haltgate_decision::{DurationNs, SessionId, Timestamp};
 
 use crate::command::Register;
+use crate::credential_check::has_personal_key;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::run_limits;
 use crate::owner::Owner;
@@ -25,7 +26,7 @@ pub(crate) fn by_key(
     register: &Register,
     now: Timestamp,
 ) -> Result<Option<(SessionId, Session)>, Fault> {
-    let Some(run) = run_id(register) else {
+    let Some(run) = run_id(rows, register)? else {
         return Ok(None);
     };
     let Some(id) = rows.get::<Run>(&run)?.and_then(|run| run.session) else {
@@ -39,13 +40,22 @@ pub(crate) fn by_key(
 }
 
 /// Returns the run that a registration names, or `None` if it has no session key.
-pub(crate) fn run_id(register: &Register) -> Option<RunId> {
-    Some(RunId {
+pub(crate) fn run_id(rows: &(impl Rows + ?Sized), register: &Register) -> Result<Option<RunId>, Fault> {
+    let Some(key) = register.session_key.clone() else {
+        return Ok(None);
+    };
+    Ok(Some(RunId {
         organization: register.organization.clone(),
         agent: register.agent.clone(),
-        key: register.session_key.clone()?,
-        owner: SessionOwner::of(register.attribution()),
-    })
+        key,
+        owner: SessionOwner::of_runs(register.attribution(), has_personal_key(rows, &register.by)?),
+    }))
+}
+
+/// Returns whether a registration gives an open session new tags, or the new team of its user.
+pub(crate) fn changes_attribution(register: &Register, session: &Session) -> bool {
+    changes_tags(register, session)
+        || register.attribution().team.as_ref() != session.team() && session.ended_at.is_none()
 }
 
 /// Returns whether a registration replaces the tags of an open session.
@@ -66,7 +76,7 @@ pub(crate) fn new_limits(
     rows: &(impl Rows + ?Sized),
     register: &Register,
 ) -> Result<Result<Vec<(u8, Guard)>, Refusal>, Fault> {
-    match (&register.limits, run_id(register)) {
+    match (&register.limits, run_id(rows, register)?) {
         (None, _) => Ok(Ok(Vec::new())),
         (Some(_), None) => Ok(Err(InvalidError::LimitsWithoutSessionKey.into())),
         (Some(limits), Some(run)) => run_limits::changes(rows, &run, limits),

@@ -4,16 +4,16 @@
 //! which all backups share. The JSON file is the manifest. It is written last and deleted first, so
 //! a backup that has a manifest is complete.
 //!
-//! Each backup has the whole state, so any of them can be deleted. The state's digest authenticates
-//! the stored entries, but not the manifest. An attacker can therefore remove the start of the log,
-//! and `cluster restore --check` only reports the reduced range. `audit verify --archive` requires
-//! entry 1 by default.
+//! Each backup has the whole state, so any of them can be deleted. The digest of a backup is the
+//! SHA-256 hash of its manifest. The manifest contains the digest of the state, which contains the
+//! head of the audit log, so one digest authenticates all three.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use futures::TryStreamExt as _;
 use haltgate_audit::Entry;
+use haltgate_decision::Digest;
 use haltgate_store::{Location, ObjectStorage};
 use haltgate_terminal::{file_error, output, progress};
 use haltgate_wire::audit_export::EntryLine;
@@ -43,17 +43,24 @@ pub struct Manifest {
     pub chain_id: String,
     /// The last audit entry that the state includes.
     pub head_sequence: u64,
-    /// The digest of the state.
-    pub digest: String,
+    pub(crate) state_digest: String,
     /// The first audit entry in the backup, or `None` if the audit log was omitted. The attribute
     /// makes the field required, so that its removal is detected.
     #[serde(deserialize_with = "Option::deserialize")]
     pub first_sequence: Option<u64>,
     /// The entries up to `head_sequence` that had no seal, and therefore are not in a segment.
     pub(crate) unsealed: Vec<EntryLine>,
+    /// The hash of the manifest's file, which is set when that file is written or read.
+    #[serde(skip)]
+    pub(crate) file_hash: [u8; 32],
 }
 
 impl Manifest {
+    /// Returns the digest that identifies and authenticates the backup.
+    pub fn digest(&self) -> Digest {
+        Digest::new(self.file_hash)
+    }
+
     /// Returns the last entry that the backup needs from the segments.
     pub(crate) fn sealed_to(&self) -> u64 {
         let first_unsealed = self.unsealed.first();
@@ -162,20 +169,22 @@ impl BackupCatalog {
             return Err(damaged("the file exceeds the size limit"));
         }
         let bytes = object.bytes().await.map_err(self.access_error())?;
-        let manifest: Manifest =
+        let mut manifest: Manifest =
             serde_json::from_slice(&bytes).map_err(|error| damaged(&error.to_string()))?;
         if manifest.name != name {
             return Err(damaged("it describes a backup with another name"));
         }
+        manifest.file_hash = *Digest::sha256(&bytes).as_bytes();
         Ok(manifest)
     }
 
     /// Stores a backup whose segments have already been stored.
-    pub async fn add(&self, manifest: &Manifest, state: &std::path::Path) -> Result<(), ToolError> {
+    pub async fn add(&self, manifest: &mut Manifest, state: &std::path::Path) -> Result<(), ToolError> {
         let json = serde_json::to_vec_pretty(manifest).map_err(ToolError::Encode)?;
         if !u64::try_from(json.len()).is_ok_and(|bytes| bytes <= MANIFEST_BYTES_MAX) {
             return Err(ToolError::TooManyUnsealed);
         }
+        manifest.file_hash = *Digest::sha256(&json).as_bytes();
         let objects = self.storage.objects();
         let mut file = tokio::fs::File::open(state).await.map_err(file_error(state))?;
         let mut writer = BufWriter::new(objects.clone(), path(&manifest.name, STATE_SUFFIX))

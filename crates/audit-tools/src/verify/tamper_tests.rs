@@ -6,7 +6,7 @@
 
 use haltgate_audit::facts::{Map as _, Usage};
 use haltgate_audit::{
-    ChainHead, Checkpoint, Detail, Entry, Frontier, KeyChange, KeyRing, Kind, Signer, Unsealed, link, seal,
+    ChainHead, Checkpoint, Detail, Entry, Frontier, KeyRing, Kind, Signer, Unsealed, link, seal,
 };
 use haltgate_decision::{NanoUsd, Timestamp, Verdict};
 use serde_json::{Value, json};
@@ -34,7 +34,10 @@ fn entry(sequence: u64, keys: &[Signer; 3]) -> Entry {
     match (sequence, key) {
         (1, _) => blank(Kind::Genesis),
         (_, Some(key)) => Entry {
-            detail: KeyChange::register(key.public(), format!("{sequence}")).to_detail(),
+            detail: Detail::KeyRegistered {
+                public_key: key.public(),
+                node: format!("{sequence}"),
+            },
             authenticated_by_node: format!("{sequence}"),
             ..blank(Kind::KeyRegistered)
         },

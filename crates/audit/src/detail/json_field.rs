@@ -94,5 +94,5 @@ converted! {
     Timestamp => |time| time.nanos(), |nanos: u64| Some(Self::from_nanos(nanos));
     HaltMode => |value| value.as_str(), |name: String| Self::from_name(&name);
     Digest => |digest| hex(digest.as_bytes()), |text: String| Self::from_hex(&text);
-    [u8; 32], [u8; 64] => |bytes| hex(bytes), |text: String| unhex(&text).and_then(|bytes| bytes.try_into().ok());
+    [u8; 32] => |bytes| hex(bytes), |text: String| unhex(&text).and_then(|bytes| bytes.try_into().ok());
 }

@@ -207,7 +207,7 @@ fn malformed(reason: &'static str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::{Checkpoint, NOTE_BYTES_MAX};
-    use crate::crypto::keyring::{KeyChange, KeyRing};
+    use crate::crypto::keyring::KeyRing;
     use crate::crypto::signer::Signer;
     use crate::error::Error;
 
@@ -285,8 +285,7 @@ mod tests {
     #[test]
     fn retired_key_cannot_sign_later_checkpoints() {
         let (checkpoint, signer, mut ring) = signed_checkpoint();
-        let change = KeyChange::rotate(&signer, Signer::from_seed(&[2; 32]).public(), "a", "prod-1");
-        ring.change(&change, "prod-1", 11).unwrap();
+        ring.retire(signer.key_id(), 11).unwrap();
         assert_eq!(checkpoint.verify(&ring), Err(Error::CheckpointUnsigned));
     }
 

@@ -6,8 +6,9 @@ use haltgate_decision::verdict::Verdict;
 use super::{Start, Unsealed, Verified, Verifier};
 use crate::canonical_encoding;
 use crate::chain::{ChainHead, link};
-use crate::crypto::keyring::{KeyChange, KeyRing};
+use crate::crypto::keyring::KeyRing;
 use crate::crypto::signer::Signer;
+use crate::detail::Detail;
 use crate::entry::Entry;
 use crate::error::{ChainError, Error};
 use crate::kind::Kind;
@@ -17,9 +18,9 @@ use crate::transparency::merkle::Frontier;
 
 const CHAIN_ID: &str = "chain-1";
 
-/// A chain of 12 entries. Entry 1 is the genesis, entry 2 registers key b, entry 5 rotates key a to
-/// c, and the others are verdicts. Key a seals 1–3 and 4–5, key c seals 6–8, and key b seals 9–10.
-/// Entries 11 and 12 are unsealed.
+/// A chain of 12 entries. Entry 1 is the genesis, entries 2 and 3 register keys b and c, entry 5
+/// retires key a, and the others are verdicts. Key a seals 1–3 and 4–5, key c seals 6–8, and key b
+/// seals 9–10. Entries 11 and 12 are unsealed.
 #[derive(Clone)]
 struct Chain {
     entries: Vec<Entry>,
@@ -40,21 +41,24 @@ fn key_c() -> Signer {
 }
 
 fn chain() -> Chain {
-    let register = KeyChange::register(key_b().public(), "b").to_detail();
-    let rotate = KeyChange::rotate(&key_a(), key_c().public(), "a", CHAIN_ID).to_detail();
     let mut head = ChainHead::empty(CHAIN_ID);
     let mut entries = Vec::new();
     for sequence in 1..=12 {
         let time = Timestamp::from_nanos(1_700_000_000_000_000_000 + sequence);
         let entry = match sequence {
             1 => Entry::blank(Kind::Genesis, time),
-            2 => Entry {
-                detail: register.clone(),
+            2 | 3 => Entry {
+                detail: Detail::KeyRegistered {
+                    public_key: if sequence == 2 { key_b() } else { key_c() }.public(),
+                    node: "b".into(),
+                },
                 ..Entry::blank(Kind::KeyRegistered, time)
             },
             5 => Entry {
-                detail: rotate.clone(),
-                ..Entry::blank(Kind::KeyRotated, time)
+                detail: Detail::KeyRetired {
+                    key_id: key_a().key_id().into(),
+                },
+                ..Entry::blank(Kind::KeyRetired, time)
             },
             _ => Entry {
                 session_id: "s".into(),

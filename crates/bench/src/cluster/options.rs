@@ -11,8 +11,6 @@ pub struct Options {
     pub spread: bool,
     /// The duration of the measurement, at least 1.
     pub seconds: u64,
-    /// The duration of the warm-up.
-    pub warmup_seconds: u64,
     /// The request set to generate, from 1 to 4.
     pub repeat: u64,
     /// The number of requests in flight on each connection's stream, or 0 for unary requests.

@@ -15,9 +15,6 @@ pub struct Bench {
     /// Duration of the measurement.
     #[arg(long, default_value_t = 8)]
     pub seconds: u64,
-    /// Duration of the warm-up before the measurement.
-    #[arg(long, value_name = "SECONDS", default_value_t = 2)]
-    pub warmup_seconds: u64,
     /// Which of four request sets to generate, from 1 to 4. The benchmark runs only once.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub repeat: u64,

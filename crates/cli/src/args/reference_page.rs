@@ -22,10 +22,10 @@ stand for values that other commands print.
 
 The descriptions use terms that the concept pages explain:
 [verdicts and sessions](../concepts/verdicts-and-sessions.md), [guards](../concepts/guards.md),
-[budgets and holds](../concepts/budgets.md), [approvals](../concepts/approvals.md),
-[circuit breakers](../concepts/circuit-breakers.md), [halts](../concepts/kill-switch.md),
+[budgets and holds](../concepts/budgets.md), [approvals](../how-to/require-approval.md),
+[circuit breakers](../concepts/verdicts-and-sessions.md#circuit-breakers), [halts](../how-to/use-the-kill-switch.md),
 [identities and roles](../concepts/identities-and-roles.md) and the
-[audit log](../concepts/audit-log.md).
+[audit log](../auditing/export-and-verify.md).
 ";
 
 const CONNECTION_INTRODUCTION: &str = "

@@ -70,7 +70,8 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
     let plan = Plan::new(&current, &declared, owner, args.prune).map_err(invalid)?;
     for scope in &plan.kept_halts {
         output::warning(&format!(
-            "{scope} stays halted, because someone else has engaged its kill switch"
+            "{scope} stays halted, because someone else has engaged its kill switch or the file does not \
+             set `suspended = false`"
         ));
     }
     let changes = diff::changes(&current, &plan.target).map_err(CliError::failure)?;

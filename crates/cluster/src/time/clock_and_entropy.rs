@@ -13,6 +13,9 @@ pub trait Clock: Send + Sync + 'static {
 
     /// Resynchronizes with the operating system's wall clock, if `now` does not read it directly.
     fn resync(&self) {}
+
+    /// Resynchronizes if the machine was suspended since the previous call.
+    fn catch_up(&self) {}
 }
 
 /// The source of randomness for batch seeds, IDs and election timeouts.
@@ -32,7 +35,8 @@ pub trait Entropy: Send + Sync + 'static {
 /// clock.
 ///
 /// Setting the system time on a running leader therefore does not affect any expiry or rate window.
-/// The node resynchronizes the clock if it differs too much from its peers' clocks.
+/// The node resynchronizes the clock if it differs too much from its peers' clocks. It also does
+/// so after Linux has suspended the machine, which stops the monotonic clock.
 #[derive(Debug)]
 pub struct SystemClock(Mutex<Anchor>);
 
@@ -41,6 +45,8 @@ pub struct SystemClock(Mutex<Anchor>);
 struct Anchor {
     wall: Timestamp,
     at: Instant,
+    /// The latest result of [`uptime`], and the monotonic time just before it was read.
+    uptime: Option<(Duration, Instant)>,
 }
 
 impl Anchor {
@@ -49,6 +55,7 @@ impl Anchor {
         Self {
             wall: Timestamp::ZERO.plus(nanos(wall)),
             at: Instant::now(),
+            uptime: None,
         }
     }
 }
@@ -68,6 +75,29 @@ impl Clock for SystemClock {
     fn resync(&self) {
         *self.0.lock() = Anchor::new();
     }
+
+    fn catch_up(&self) {
+        let before = Instant::now();
+        let Some(uptime) = uptime() else {
+            return;
+        };
+        let mut anchor = self.0.lock();
+        if let Some((previous, at)) = anchor.uptime
+            && uptime.saturating_sub(previous).saturating_sub(at.elapsed()) >= SUSPENSION_MIN
+        {
+            *anchor = Anchor::new();
+        }
+        anchor.uptime = Some((uptime, before));
+    }
+}
+
+/// The shortest suspension that is detected. It must exceed the resolution of [`uptime`].
+const SUSPENSION_MIN: Duration = Duration::from_secs(2);
+
+/// Returns the whole seconds since Linux booted. They include suspensions, and cannot be set.
+fn uptime() -> Option<Duration> {
+    let text = std::fs::read_to_string("/proc/uptime").ok()?;
+    text.split_once('.')?.0.parse().ok().map(Duration::from_secs)
 }
 
 /// Converts a duration, saturating at the maximum value.
@@ -99,10 +129,26 @@ mod tests {
     use super::{Anchor, Clock, SystemClock};
 
     #[test]
+    #[cfg(target_os = "linux")]
+    fn clock_follows_a_suspension_but_not_a_changed_system_time() {
+        let clock = SystemClock::default();
+        let behind = || SystemClock::default().now().since(clock.now()).secs();
+        clock.catch_up();
+        clock.0.lock().wall = Timestamp::ZERO;
+        clock.catch_up();
+        assert!(behind() > 3_600);
+        // The machine's whole uptime has passed while the monotonic clock stood still.
+        clock.0.lock().uptime = Some((std::time::Duration::ZERO, Instant::now()));
+        clock.catch_up();
+        assert!(behind() < 60);
+    }
+
+    #[test]
     fn resync_corrects_a_wrong_clock() {
         let clock = SystemClock(Mutex::new(Anchor {
             wall: Timestamp::ZERO,
             at: Instant::now(),
+            uptime: None,
         }));
         let behind = || SystemClock::default().now().since(clock.now()).secs();
         assert!(behind() > 3_600, "the clock starts in 1970");

@@ -91,6 +91,11 @@ impl Clocks {
         self.local.resync();
     }
 
+    /// Resynchronizes the local clock if the machine was suspended.
+    pub fn catch_up(&self) {
+        self.local.catch_up();
+    }
+
     /// Returns the log time for a new entry and the time according to the voters' clocks. The two
     /// differ if `applied`, the last applied log time, is ahead of the clocks.
     ///

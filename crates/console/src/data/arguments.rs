@@ -124,6 +124,10 @@ impl RecordedArguments {
                 h3 { "As edited by the approver" }
                 (complete(&call.edited_params_json, call.edited_truncated))
             }
+            @if !call.purpose.is_empty() {
+                h3 { "Purpose, as written by the agent" }
+                p { (call.purpose) }
+            }
         }
     }
 }

@@ -331,7 +331,6 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::SignedIn => "Sign-in",
         Kind::SignedOut => "Sign-out",
         Kind::KeyRegistered => "Node signing key registered",
-        Kind::KeyRotated => "Node signing key rotated",
         Kind::KeyRetired => "Node signing key retired",
         Kind::AuditPruned => "Old audit entries pruned",
         Kind::LegalHoldPlaced => "Legal hold placed",

@@ -1,4 +1,4 @@
-//! The adapter for the AuthZEN Authorization API 1.0 (docs/integrations/authzen.md).
+//! The adapter for the AuthZEN Authorization API 1.0 (docs/integrations/gateways.md).
 //!
 //! The subject's ID is the agent and the resource's ID is the tool. The rest of the request becomes
 //! the call's arguments.

@@ -1,4 +1,4 @@
-//! The adapter for Claude Code hooks of type `http` (docs/integrations/claude-code.md).
+//! The adapter for Claude Code hooks of type `http` (docs/reference/hooks.md).
 //!
 //! Claude Code fails open: it runs the tool if the hook returns a status other than 200, times out,
 //! or returns no decision. Every denial and error is therefore sent as status 200 with the decision

@@ -1,4 +1,4 @@
-//! The adapter for LiteLLM's guardrail API (docs/integrations/litellm.md).
+//! The adapter for LiteLLM's guardrail API (docs/integrations/gateways.md).
 //!
 //! It checks the tool calls in a model response before the proxy forwards the response to the
 //! client. The proxy can only forward or block a complete response, so one call that is not allowed

@@ -1,5 +1,5 @@
 //! Decides whether a deletion, a replacement or a Git discard can lose unsaved work
-//! (`docs/concepts/unsaved-work.md`).
+//! (`docs/reference/signals.md`).
 
 mod cleanup;
 mod replacements;

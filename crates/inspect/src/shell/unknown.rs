@@ -1,7 +1,7 @@
 //! Finds the commands that need approval only because they are unknown.
 //!
 //! This module acts only if [`Context::subjects`](crate::Context::subjects) is set. It then trusts
-//! such a command and records its subjects, which `docs/concepts/approvals.md` defines. The rest of
+//! such a command and records its subjects, which `docs/reference/signals.md` defines. The rest of
 //! the script is inspected as usual, and no risk is removed.
 
 use core::net::Ipv4Addr;

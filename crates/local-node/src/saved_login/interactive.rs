@@ -8,7 +8,7 @@ use axum::http::{StatusCode, Uri};
 use base64ct::{Base64UrlUnpadded, Encoding as _};
 use haltgate_client::attempt_token;
 use haltgate_decision::Digest;
-use haltgate_http_client::is_loopback;
+use haltgate_http_client::is_secure;
 use haltgate_terminal::output;
 use reqwest::Url;
 use serde::Deserialize;
@@ -122,8 +122,7 @@ fn authorization_url(issuer: &Issuer) -> Result<Url, LoginError> {
         LoginError::Unavailable(format!("the node cannot reach the issuer {}", issuer.name))
     })?;
     // The desktop would pass a URL with another scheme to an arbitrary program.
-    let is_web_page = |url: &Url| url.scheme() == "https" || url.scheme() == "http" && is_loopback(url);
-    let url = Url::parse(endpoint).ok().filter(is_web_page);
+    let url = Url::parse(endpoint).ok().filter(is_secure);
     let mut url =
         url.ok_or_else(|| LoginError::Refused(format!("the issuer's page {endpoint:?} does not use HTTPS")))?;
     let parameters: &[(&str, &str)] = match url.host_str() {

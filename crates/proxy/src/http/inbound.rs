@@ -9,6 +9,7 @@ use bytes::Bytes;
 use haltgate_decision::Digest;
 use haltgate_http_client::forwarding::is_api_key;
 use haltgate_model_api::{InvalidRequest, Json};
+use haltgate_wire::agent::proxy::is_jwt;
 use haltgate_wire::attribution::{TAGS_HEADER, parse_tags_header};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
@@ -21,7 +22,7 @@ use crate::config::Secret;
 use crate::failure::Failure;
 use crate::http::compression::Compression;
 use crate::http::hook_suffix;
-use crate::http::workload_token::{Claims, is_jwt};
+use crate::http::workload_token::Claims;
 
 /// The headers in which the provider SDKs send their key.
 pub const KEY_HEADERS: [&str; 4] = ["authorization", "x-api-key", "x-goog-api-key", "api-key"];

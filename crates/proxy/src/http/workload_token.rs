@@ -6,6 +6,7 @@
 use std::time::{Duration, SystemTime};
 
 use base64ct::{Base64UrlUnpadded, Encoding as _};
+use haltgate_wire::agent::proxy::{JWT_PREFIX, is_jwt};
 use hyper::StatusCode;
 use hyper::http::request::Parts;
 use serde::Deserialize;
@@ -13,8 +14,6 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 
-/// The encoded start of a compact JSON header, by which the nodes also recognize a JWT.
-const PREFIX: &str = "eyJ";
 /// A token with this audience is never a provider's.
 const DEFAULT_AUDIENCE: &str = "haltgate";
 /// The time that a proxy without a certificate leaves for reporting a call with the caller's token.
@@ -78,10 +77,6 @@ pub fn expired() -> Failure {
     Failure::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message)
 }
 
-pub fn is_jwt(text: &str) -> bool {
-    text.starts_with(PREFIX) && text.matches('.').count() == 2
-}
-
 /// Removes the headers and query parameters that contain a token for Haltgate. `own` is the token
 /// that authenticates the request. The request can also contain an earlier one.
 pub fn remove_from(request: &mut Parts, own: Option<&Claims>) -> Result<(), Failure> {
@@ -90,7 +85,7 @@ pub fn remove_from(request: &mut Parts, own: Option<&Claims>) -> Result<(), Fail
     };
     let has_token = |text: &str| {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '.'));
-        text.contains(PREFIX) && words.filter_map(Claims::read).any(is_for_haltgate)
+        text.contains(JWT_PREFIX) && words.filter_map(Claims::read).any(is_for_haltgate)
     };
     let headers = request.headers.iter();
     let names: Vec<_> = headers

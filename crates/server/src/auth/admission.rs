@@ -382,6 +382,13 @@ impl Admission {
         if !principal.may_access(&session.organization) {
             return Err(self.deny_foreign_session(ctx, id));
         }
+        // The user has a new team. This error makes clients register again, which moves the session.
+        if session.is_personal.is_some()
+            && principal.may_act_as(&session.organization, &session.agent)
+            && principal.attribution().user.as_ref() == session.user()
+        {
+            return Err(Refusal::SessionNotFound.into());
+        }
         let reason = format!("this identity may not act on session/{id}");
         Err(self.deny(ctx, "session", reason))
     }

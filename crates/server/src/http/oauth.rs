@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::{IntoResponse as _, Response};
+use axum::middleware::map_response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::future::join_all;
-use haltgate_cluster::{Clock as _, SystemClock};
 use haltgate_wire::{Code, RpcError};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -19,14 +19,10 @@ use serde_json::{Map, Value, json};
 use crate::http::sign_in::NewCredential;
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::bearer_credential::LoginToken;
-use crate::identity::caller::{Caller, PresentedCredential};
+use crate::identity::caller::Caller;
 use crate::issuers::connections::FetchError;
 use crate::issuers::trusted_issuer::{DEVICE_GRANT, Grant, TrustedIssuer};
 
-const ISSUERS_PATH: &str = "/v1/oauth/issuers";
-const DEVICE_PATH: &str = "/v1/oauth/device";
-/// The `grant_type` with which a workload presents its JWT (RFC 7523).
-const JWT_GRANT: &str = "urn:ietf:params:oauth:grant-type:jwt-bearer";
 /// The size limit of a request. The largest field is a token, which must also fit into a header.
 const BODY_BYTES_MAX: usize = 32 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,50 +38,61 @@ const GRANT_ERRORS: [&str; 5] = [
 
 pub fn routes(http: &Arc<HttpState>) -> Router {
     Router::new()
-        .route(ISSUERS_PATH, get(serve))
-        .route(DEVICE_PATH, post(serve))
-        .route("/v1/oauth/token", post(serve))
+        .route("/v1/oauth/issuers", get(list_issuers))
+        .route("/v1/oauth/device", post(device))
+        .route("/v1/oauth/token", post(token))
+        .route_layer(map_response(|mut response: Response| async move {
+            response
+                .headers_mut()
+                .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+            response
+        }))
         .with_state(Arc::clone(http))
 }
 
-async fn serve(State(http): State<Arc<HttpState>>, request: Request) -> Response {
-    let mut response = match Box::pin(handle(&http, request)).await {
-        Ok(body) => Json(body).into_response(),
-        Err(error) => (error.status, Json(error)).into_response(),
-    };
-    response
-        .headers_mut()
-        .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    response
+async fn device(State(http): State<Arc<HttpState>>, request: Request) -> Result<Json<Value>, OAuthError> {
+    serve_form(&http, request, |http, connection, fields| async move {
+        let issuer = http.login_issuer(&connection, fields.get("issuer")).await?;
+        let _permit = http.admit_sign_in(&connection, &issuer, None).await?;
+        Ok(issuer.start_device_flow().await?)
+    })
+    .await
 }
 
-async fn handle(http: &Arc<HttpState>, request: Request) -> Result<Value, OAuthError> {
-    let connection = request.extensions().get::<Arc<Caller>>().cloned();
-    let connection = connection.ok_or_else(|| RpcError::internal(NO_CALLER))?;
-    if request.uri().path() == ISSUERS_PATH {
-        return list_issuers(http, &connection).await;
-    }
-    let is_device = request.uri().path() == DEVICE_PATH;
+async fn token(State(http): State<Arc<HttpState>>, request: Request) -> Result<Json<Value>, OAuthError> {
+    serve_form(&http, request, |http, connection, fields| async move {
+        Box::pin(create_login(&http, &connection, &fields)).await
+    })
+    .await
+}
+
+/// Reads a request's fields, and handles them in a separate task, which keeps its permit even if
+/// the client disconnects.
+async fn serve_form<F: Future<Output = Result<Value, OAuthError>> + Send + 'static>(
+    http: &Arc<HttpState>,
+    request: Request,
+    handle: impl FnOnce(Arc<HttpState>, Arc<Caller>, Fields) -> F + Send,
+) -> Result<Json<Value>, OAuthError> {
+    let connection = connection(&request)?;
     let fields = Fields::read(http.limit_body(request, Arc::clone(&connection))).await?;
-    if !is_device && fields.get("grant_type") == Some(JWT_GRANT) {
-        return confirm_workload(http, &connection, fields.require("assertion")?).await;
-    }
-    // A separate task keeps its permit even if the client disconnects.
-    let shared = Arc::clone(http);
-    let task = http.user_runtime.spawn(async move {
-        if !is_device {
-            return Box::pin(create_login(&shared, &connection, &fields)).await;
-        }
-        let issuer = shared.login_issuer(&connection, fields.get("issuer")).await?;
-        let _permit = shared.admit_sign_in(&connection, &issuer, None).await?;
-        Ok(issuer.start_device_flow().await?)
-    });
-    task.await.map_err(RpcError::internal)?
+    let task = http
+        .user_runtime
+        .spawn(handle(Arc::clone(http), connection, fields));
+    task.await.map_err(RpcError::internal)?.map(Json)
+}
+
+fn connection(request: &Request) -> Result<Arc<Caller>, RpcError> {
+    let connection = request.extensions().get::<Arc<Caller>>().cloned();
+    connection.ok_or_else(|| RpcError::internal(NO_CALLER))
 }
 
 /// Lists the login issuers. It fails only if none of them can be reached.
-async fn list_issuers(http: &HttpState, connection: &Caller) -> Result<Value, OAuthError> {
-    http.catch_up(connection).await?;
+async fn list_issuers(
+    State(http): State<Arc<HttpState>>,
+    request: Request,
+) -> Result<Json<Value>, OAuthError> {
+    let connection = connection(&request)?;
+    http.catch_up(&connection).await?;
     let issuers = http.issuers.login_issuers()?;
     let results = join_all(issuers.iter().map(flows)).await;
     if let Some(Err(error)) = results.first()
@@ -104,7 +111,7 @@ async fn list_issuers(http: &HttpState, connection: &Caller) -> Result<Value, OA
             "supports_device_flow": supports_device_flow.unwrap_or(true),
         })
     }));
-    Ok(json!({ "issuers": described }))
+    Ok(Json(json!({ "issuers": described })))
 }
 
 /// Returns the authorization endpoint, and whether the issuer supports the device flow.
@@ -116,24 +123,6 @@ async fn flows(issuer: &TrustedIssuer) -> Result<(String, bool), FetchError> {
         .device_authorization_endpoint
         .is_some();
     Ok((issuer.authorization_endpoint().await?, has_device_flow))
-}
-
-/// Returns a valid JWT as its own access token, for clients that always exchange their token.
-async fn confirm_workload(
-    http: &HttpState,
-    connection: &Caller,
-    assertion: &str,
-) -> Result<Value, OAuthError> {
-    let assertion = assertion.trim();
-    let token = http.workload_token(connection, assertion).await?;
-    let expires_in = token.expires_at.since(SystemClock::default().now()).secs();
-    let caller = Caller::new(
-        token.identity.clone(),
-        connection.address,
-        PresentedCredential::Jwt(token),
-    );
-    http.state.admission.authenticate(&caller)?;
-    Ok(json!({ "access_token": assertion, "token_type": "Bearer", "expires_in": expires_in }))
 }
 
 async fn create_login(http: &HttpState, connection: &Caller, fields: &Fields) -> Result<Value, OAuthError> {
@@ -204,7 +193,7 @@ impl Fields {
             DEVICE_GRANT => Grant::Device(self.require("device_code")?),
             "refresh_token" => Grant::Refresh(self.require("refresh_token")?),
             _ => {
-                let reason = format!("use authorization_code, refresh_token, {DEVICE_GRANT} or {JWT_GRANT}");
+                let reason = format!("use authorization_code, refresh_token or {DEVICE_GRANT}");
                 return Err(OAuthError::new(
                     StatusCode::BAD_REQUEST,
                     "unsupported_grant_type",
@@ -262,6 +251,12 @@ impl OAuthError {
 
     fn invalid(reason: &str) -> Self {
         RpcError::new(Code::InvalidRequest, reason).into()
+    }
+}
+
+impl IntoResponse for OAuthError {
+    fn into_response(self) -> Response {
+        (self.status, Json(self)).into_response()
     }
 }
 

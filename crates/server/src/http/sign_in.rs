@@ -6,16 +6,19 @@
 use std::time::Duration;
 
 use haltgate_cluster::{Permit, Priority, QuotaKey};
-use haltgate_decision::{CredentialId, Digest, Timestamp};
+use haltgate_decision::{CredentialId, Digest};
 use haltgate_state_machine::command::{Principal, SignIn, SuspendUser};
 use haltgate_state_machine::reply::Issued;
 use haltgate_state_machine::row::Read as _;
-use haltgate_state_machine::row::user::{Subject, User};
+use haltgate_state_machine::row::user::{Subject, User, role_identity};
 use haltgate_state_machine::{Command, Reply};
 use haltgate_wire::RpcError;
+use haltgate_wire::rpc::Rpc;
 use tokio::time::timeout;
 
+use crate::auth::rbac::{Target, permits};
 use crate::http::state::HttpState;
+use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::issuers::trusted_issuer::{Grant, IssuerTokens, TokenError, TrustedIssuer};
 
@@ -52,8 +55,7 @@ impl HttpState {
         issuer: &TrustedIssuer,
         refresh_token: Option<&str>,
     ) -> Result<Permit, RpcError> {
-        let user =
-            refresh_token.and_then(|token| self.refreshing_users.remove(&refresh_digest(issuer, token)));
+        let user = refresh_token.and_then(|token| self.refreshing_users.take(issuer.name(), token));
         let key = user.unwrap_or_else(|| quota_key(issuer, &connection.quota_key.name()));
         let permit = self
             .sign_ins
@@ -84,10 +86,10 @@ impl HttpState {
             }
         };
         // An operator must be able to sign in to an overloaded cluster to engage the kill switch.
-        let can_halt = person
-            .roles
-            .iter()
-            .any(|role| role.ends_with("operator") || role.ends_with("admin"));
+        let can_halt = person.roles.iter().any(|role| {
+            Identity::parse_user(&role_identity(&person.organization, role, &person.name))
+                .is_ok_and(|identity| permits(&identity, Rpc::HaltsEngage, Target::CheckedLater))
+        });
         self.state
             .limits
             .check_sign_in_write(&issuer.id.name, &person.subject, can_halt)?;
@@ -114,7 +116,7 @@ impl HttpState {
                     (tokens.refresh_token.as_deref(), grant)
                 {
                     let key = quota_key(issuer, &user.id()).reserved();
-                    self.refreshing_users.insert(refresh_digest(issuer, token), key);
+                    self.refreshing_users.insert(issuer.name(), token, key);
                 }
                 // Waiting saves a read from the leader when the credential is first used.
                 let _may_time_out = timeout(
@@ -142,8 +144,7 @@ impl HttpState {
                 Some(pin) => view.get::<User>(&pin.user),
                 None => Ok(None),
             })?;
-        if user.is_some_and(|user| user.issuer.name == issuer.id.name && user.sign_in_due != Timestamp::ZERO)
-        {
+        if user.is_some_and(|user| user.issuer.name == issuer.id.name && user.sign_in_due.is_some()) {
             let command = Command::SuspendUser(SuspendUser {
                 issuer: issuer.id.clone(),
                 subject: subject.to_owned(),
@@ -164,10 +165,6 @@ impl HttpState {
         let by = Principal::cluster_wide(format!("issuer/{}", issuer.name()));
         self.state.admission.failures.record(by, "sign-in", reason);
     }
-}
-
-fn refresh_digest(issuer: &TrustedIssuer, token: &str) -> Digest {
-    Digest::sha256(format!("{} {token}", issuer.name()).as_bytes())
 }
 
 /// Returns the key of a client's share. The issuer takes the place of the organization.

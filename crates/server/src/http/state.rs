@@ -42,8 +42,8 @@ pub struct HttpState {
     pub issuers: Arc<Issuers>,
     /// Limits the number of sign-ins that wait for an issuer.
     pub sign_ins: Arc<QuotaPool>,
-    /// The users to whom this node has returned refresh tokens, by the digest of the token.
-    pub refreshing_users: BoundedMap<Digest, QuotaKey>,
+    /// The users who have received refresh tokens from this node.
+    pub refreshing_users: RefreshingUsers,
     /// The verified JWTs, by their digest.
     pub workload_tokens: BoundedMap<Digest, Arc<WorkloadToken>>,
     /// The memory for incomplete request bodies.
@@ -57,7 +57,7 @@ impl HttpState {
         Ok(Self {
             issuers: Issuers::start(state.cluster.clone(), connections),
             sign_ins: state.admission.pools.create("logins", CONCURRENT_SIGN_INS_MAX),
-            refreshing_users: BoundedMap::new(CACHED_TOKENS),
+            refreshing_users: RefreshingUsers(BoundedMap::new(CACHED_TOKENS)),
             workload_tokens: BoundedMap::new(CACHED_TOKENS),
             user_runtime: Handle::current(),
             queues: FairQueues::new(),
@@ -127,5 +127,37 @@ impl HttpState {
         .await;
         read.map_err(|error| self.state.cluster.unavailable(&error))?
             .map_err(RpcError::unavailable)
+    }
+}
+
+/// The share of the sign-in permits that each unused refresh token gives access to.
+pub struct RefreshingUsers(BoundedMap<Digest, QuotaKey>);
+
+impl RefreshingUsers {
+    pub fn insert(&self, issuer: &str, token: &str, share: QuotaKey) {
+        self.0.insert(Self::digest(issuer, token), share);
+    }
+
+    /// Returns the share and forgets the token, so that a refused token cannot occupy it again.
+    pub fn take(&self, issuer: &str, token: &str) -> Option<QuotaKey> {
+        self.0.remove(&Self::digest(issuer, token))
+    }
+
+    fn digest(issuer: &str, token: &str) -> Digest {
+        Digest::sha256(format!("{issuer} {token}").as_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BoundedMap, QuotaKey, RefreshingUsers};
+
+    #[test]
+    fn refresh_token_gives_its_share_once_and_only_at_its_issuer() {
+        let (users, share) = (RefreshingUsers(BoundedMap::new(8)), QuotaKey::new(None, "ada"));
+        users.insert("company", "token", share.clone());
+        assert_eq!(users.take("other", "token"), None);
+        assert_eq!(users.take("company", "token"), Some(share));
+        assert_eq!(users.take("company", "token"), None);
     }
 }

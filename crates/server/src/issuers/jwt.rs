@@ -140,11 +140,6 @@ impl<'a> UnverifiedJwt<'a> {
     }
 }
 
-/// Returns whether a bearer credential is meant to be a JWT. Haltgate's own contain no dots.
-pub fn is_jwt(credential: &str) -> bool {
-    credential.starts_with("eyJ") && credential.contains('.')
-}
-
 /// Applies the further checks for an ID token (OpenID Connect Core 1.0, section 3.1.3.7).
 pub fn check_id_token(claims: &Claims, client_id: &str, nonce: Option<&str>) -> Result<(), JwtError> {
     if nonce.is_some() && claims.get("nonce").and_then(Value::as_str) != nonce {

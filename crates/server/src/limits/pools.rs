@@ -13,7 +13,7 @@ use crate::telemetry::metrics::Metrics;
 pub struct Pools(Mutex<Vec<Arc<QuotaPool>>>);
 
 impl Pools {
-    /// Creates a pool. `limit` must have a row in docs/operations/sizing.md.
+    /// Creates a pool. `limit` must have a row in docs/reference/limits.md.
     pub fn create(&self, limit: &'static str, capacity: usize) -> Arc<QuotaPool> {
         let pool = QuotaPool::new(limit, capacity);
         self.add([Arc::clone(&pool)]);

@@ -211,3 +211,22 @@ impl RateLimits {
         rate_limited(limit, subject, wait)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Arc, Keyword, LimitsSection, Metrics, Pools, RateLimits};
+
+    #[tokio::test(start_paused = true)]
+    async fn members_cannot_use_up_the_sign_ins_of_operators_or_of_another_issuer() {
+        let metrics = Arc::new(Metrics::new().unwrap());
+        let limits = RateLimits::new(&LimitsSection::default(), &Pools::default(), metrics);
+        let admits = |issuer: &str, user: u32, can_halt| {
+            let issuer = Keyword::parse(issuer).unwrap();
+            limits
+                .check_sign_in_write(&issuer, &user.to_string(), can_halt)
+                .is_ok()
+        };
+        assert!((0..10_000).any(|user| !admits("company", user, false)));
+        assert!((0..100).all(|user| admits("company", user, true) && admits("other", user, false)));
+    }
+}

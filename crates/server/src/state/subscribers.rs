@@ -80,6 +80,7 @@ impl Topic {
                 .user()
                 .map(|user| Scope::User(organization(), user.clone())),
         );
+        scopes.extend(session.run_id_with_team().map(Scope::Run));
         scopes.extend(session.ancestors().iter().cloned().map(Scope::Session));
         let runs = match session.delegation {
             Some(_) => Some(Self::Runs(organization(), session.agent.clone())),

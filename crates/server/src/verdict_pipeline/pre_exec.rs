@@ -361,6 +361,7 @@ fn record_arguments(
         (Verdict::Allow, approval) => (Stage::Approved, approval),
         (Verdict::Hitl, approval) => (Stage::Requested, approval),
     };
+    let proposal = call.proposal.as_ref().filter(|_| approval.is_some());
     let record = NewRecord {
         session: reply.session.clone(),
         call_number: reply.call_number,
@@ -376,6 +377,7 @@ fn record_arguments(
             estimate: call.estimate,
             machine_facts: haltgate_wire::agent::machine_facts::parse(message).unwrap_or_default(),
         }),
+        purpose: proposal.map(|proposal| proposal.purpose.clone()),
         called_at: reply.position.time,
         retention,
         redact: redact_inputs,

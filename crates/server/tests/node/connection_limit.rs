@@ -88,9 +88,9 @@ async fn full_node_still_serves_halts_reports_and_other_tenants() {
     let engaged = admin_api::send(&node, token["token"].as_str().unwrap(), "halts/engage", halt).await;
     assert_eq!(engaged.0, 200, "{}", engaged.1);
 
-    // Every limit that has a gauge is in the sizing guide.
+    // Every limit that has a gauge is in the reference.
     let metrics = node.http_get("/metrics").unwrap();
-    let guide = std::fs::read_to_string("../../docs/operations/sizing.md").unwrap();
+    let page = std::fs::read_to_string("../../docs/reference/limits.md").unwrap();
     assert!(
         metrics.contains("haltgate_limit_used_ratio{limit=\"connections\"} 0.8"),
         "{metrics}"
@@ -101,7 +101,7 @@ async fn full_node_still_serves_halts_reports_and_other_tenants() {
     }
     for series in metrics.split("haltgate_limit_used_ratio{limit=\"").skip(1) {
         let (limit, _) = series.split_once('"').unwrap();
-        assert!(guide.contains(&format!("| `{limit}` |")), "{limit}");
+        assert!(page.contains(&format!("| `{limit}` |")), "{limit}");
     }
     drop((fleet, anonymous));
     node.stop().await;

@@ -25,9 +25,9 @@ impl Check<'_> {
                         .iter()
                         .all(|identity| exists(Key::UserIndex(identity.clone(), id.clone())))
             }
-            (Key::Subject(id), Row::Subject(pin)) => {
-                self.find_user(&pin.user).is_some_and(|user| user.subject == *id)
-            }
+            (Key::Subject(id), Row::Subject(pin)) => self
+                .find_user(&pin.user)
+                .is_some_and(|user| user.subject_id == *id),
             (Key::UserIndex(identity, id), _) => self
                 .find_user(id)
                 .is_some_and(|user| user.revocation_keys().contains(identity)),

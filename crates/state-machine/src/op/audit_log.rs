@@ -1,7 +1,7 @@
 //! The commands that maintain the audit log: its signing keys and seals, the authorization failures
 //! that nodes report, and the positions up to which notification channels have read it.
 
-use haltgate_audit::{Detail, Entry, KeyChange, KeyRing, Kind, Seal, canonical_encoding};
+use haltgate_audit::{Detail, Entry, KeyRing, Kind, Seal, canonical_encoding};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{
@@ -19,12 +19,14 @@ pub(crate) fn register_key(ctx: &mut ApplyContext<'_>, key: &RegisterKey) -> App
     if keys.iter().any(|known| known.public == key.public) {
         return Ok(Reply::Done(ctx.position(0)));
     }
-    let change = KeyChange::register(key.public, key.node.as_str());
-    keys.change(&change, &ctx.cluster.chain_id, ctx.next_sequence())
+    keys.register(key.public, key.node.as_str(), ctx.next_sequence())
         .map_err(|error| InvalidError::SigningKey(error.to_string()))?;
     let sequence = ctx.record(Entry {
         operator_id: format!("node/{}", key.node),
-        detail: change.to_detail(),
+        detail: Detail::KeyRegistered {
+            public_key: key.public,
+            node: key.node.as_str().into(),
+        },
         ..ctx.entry(Kind::KeyRegistered)
     });
     ctx.save(Record::new((), keys));

@@ -17,7 +17,7 @@ use crate::row::key::issuer_range;
 use crate::row::refusal::{AccessError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
-    Fault, Issuer, IssuerProposal, IssuerState, Key, PendingAction, PendingRelease, Read as _, Record,
+    Fault, FirstRequest, Issuer, IssuerProposal, IssuerState, Key, PendingAction, Read as _, Record,
     Requester, Row,
 };
 use crate::step::{pending_actions, revocation};
@@ -105,7 +105,7 @@ fn propose(ctx: &mut ApplyContext<'_>, command: &SetIssuer, issuer: &Issuer) -> 
     }
     let proposal = IssuerProposal {
         issuer: issuer.clone(),
-        requested: PendingRelease {
+        requested: FirstRequest {
             by: command.by.name.clone(),
             at: ctx.now(),
         },
@@ -139,7 +139,7 @@ fn save(
         if issuer.requires_no_more_than(old) && (&issuer.agent, &issuer.team) == (&old.agent, &old.team) {
             state.claims_revision = old_state.claims_revision;
         }
-        if issuer.only_widens(old) {
+        if issuer.includes(old) {
             state.revision = old_state.revision;
         }
         if (&issuer.url, &issuer.keys_url, &issuer.organization)

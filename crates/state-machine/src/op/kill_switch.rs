@@ -15,7 +15,7 @@ use crate::owner::Owner;
 use crate::row::halt::SUSPENSION_INCIDENT;
 use crate::row::refusal::{NotFoundError, PreconditionError};
 use crate::row::reply::{HaltReply, Reply};
-use crate::row::{PendingAction, PendingRelease, Read as _, Requester};
+use crate::row::{FirstRequest, PendingAction, Read as _, Requester};
 use crate::scope::Scope;
 use crate::step::engage::{engage_once, halt_reply, resolve, with_current_halt};
 use crate::step::{halts, pending_actions};
@@ -77,7 +77,7 @@ fn release_once(
     let is_confirmed = first_request.is_some_and(|request| request.is_confirmed_by(user, now));
     let incident_id = release.incident_id.clone();
     let (kind, detail, still_halted_by) = if halt.two_person && !is_confirmed {
-        halt.release_requested = Some(PendingRelease {
+        halt.release_requested = Some(FirstRequest {
             by: user.clone(),
             at: now,
         });

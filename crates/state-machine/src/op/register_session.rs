@@ -16,6 +16,7 @@ use haltgate_decision::{GuardId, Reason, SessionId};
 use crate::active_halts::{ActiveHalts, full_scope};
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
 use crate::command::Register;
+use crate::credential_check::has_personal_key;
 use crate::event::Event;
 use crate::guard::applicable_guards::{GuardPath, named_branches};
 use crate::owner::Owner;
@@ -71,7 +72,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRes
                 (None, Some(session)) => reuse(ctx, register, session)?,
                 (None, None) => user::with_session_quota(ctx, by, |ctx| open(ctx, register, None))?,
             };
-            if let Some(run) = session_lookup::run_id(register).filter(|_| !limits.is_empty()) {
+            if let Some(run) = session_lookup::run_id(&*ctx.rows, register)?.filter(|_| !limits.is_empty()) {
                 run_limits::write(ctx, &run, limits)?;
                 let limited = ctx.require::<Session>(&session)?;
                 guard = GuardPath::for_session(&*ctx.rows, &limited)?.effective().clone();
@@ -126,11 +127,14 @@ fn resume(
     register: &Register,
     id: &SessionId,
 ) -> ApplyResult<(SessionId, Guard, u64)> {
-    let owner = SessionOwner::of(register.attribution());
+    let is_personal = has_personal_key(&*ctx.rows, &register.by)?;
+    let owner = SessionOwner::of_runs(register.attribution(), is_personal);
     let is_owner = |session: &Session| {
         session.organization == register.organization
             && session.agent == register.agent
-            && SessionOwner::of(session.attribution()) == owner
+            && session.run_owner() == owner
+            // Only a personal key can change the team, and only that of its own kind of session.
+            && (is_personal && session.is_personal.is_some() || session.team() == register.attribution().team.as_ref())
     };
     let mut session = ctx.session_where(&register.by, id, is_owner)?;
     match session.status {
@@ -141,7 +145,11 @@ fn resume(
     session.last_activity = ctx.now();
     if session_lookup::changes_tags(register, &session) {
         session.attribution.clone_from(&register.attribution);
+    } else if let Some(attribution) = &mut session.attribution {
+        // The session follows its user to a new team, whose guards and budgets apply from now on.
+        attribution.team.clone_from(&register.attribution().team);
     }
+    user::check_earlier_teams(ctx, &session)?;
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
     check_required_guards(ctx, &session, &path)?;
     let guard = path.effective().clone();
@@ -158,7 +166,8 @@ fn resume(
 }
 
 /// Returns the session that was found by its key. This includes a session that an operator ended,
-/// so that its calls are denied. An audit entry is written only if it was stale or gets new tags.
+/// so that its calls are denied. An audit entry is written only if it was stale, or gets new tags
+/// or a new team.
 fn reuse(
     ctx: &mut ApplyContext<'_>,
     register: &Register,
@@ -170,15 +179,17 @@ fn reuse(
     if session.is_ending() {
         return Err(Refusal::Busy.into());
     }
-    // A drain lets existing sessions continue, so it postpones the renewal.
-    if session_lookup::needs_renewal(&*ctx.rows, register, &session, ctx.now())?
+    // A drain lets existing sessions continue, so it postpones the renewal. So does another team,
+    // which `resume` must authorize.
+    if session.team() == register.attribution().team.as_ref()
+        && session_lookup::needs_renewal(&*ctx.rows, register, &session, ctx.now())?
         && ActiveHalts::load(&*ctx.rows, &session, Some(&session.id))?
             .drain
             .is_none()
     {
         return open(ctx, register, Some(session));
     }
-    if session.status == SessionStatus::Stale || session_lookup::changes_tags(register, &session) {
+    if session.status == SessionStatus::Stale || session_lookup::changes_attribution(register, &session) {
         return resume(ctx, register, &session.id);
     }
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
@@ -202,6 +213,8 @@ fn open(
     session.is_agent_chosen = register.by.can_choose_agent().then_some(true);
     session.key.clone_from(&register.session_key);
     session.attribution.clone_from(&register.attribution);
+    session.is_personal = has_personal_key(&*ctx.rows, &register.by)?.then_some(true);
+    user::check_earlier_teams(ctx, &session)?;
     session.limit_layers = runs::of_session(ctx, &session)?.and_then(|run| run.limit_layers());
     check_named_guard(ctx, register, &session)?;
     let mut path = GuardPath::for_session(&*ctx.rows, &session)?;

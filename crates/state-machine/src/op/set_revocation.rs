@@ -17,7 +17,7 @@ use crate::row::key::revocation_range;
 use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
-    Key, PendingAction, PendingRelease, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX,
+    FirstRequest, Key, PendingAction, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX,
     Read as _, Record, Requester, Revoked, User,
 };
 use crate::step::credential::organization_name;
@@ -141,7 +141,7 @@ fn reinstate(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult
     let first_request = revoked.reinstate_requested.as_ref();
     let is_confirmed = first_request.is_some_and(|request| request.is_confirmed_by(user, ctx.now()));
     if revoked.two_person && !is_confirmed {
-        revoked.reinstate_requested = Some(PendingRelease {
+        revoked.reinstate_requested = Some(FirstRequest {
             by: user.clone(),
             at: ctx.now(),
         });

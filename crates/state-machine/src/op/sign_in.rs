@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use haltgate_audit::{Detail, Entry, Kind};
-use haltgate_decision::Timestamp;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{IssuePersonalKey, SignIn, SignOut, SuspendUser};
@@ -14,7 +13,9 @@ use crate::credential_check::is_issuer_current;
 use crate::row::issuer::LoginSettings;
 use crate::row::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::reply::{Issued, Reply};
-use crate::row::user::{LOGIN_TTL, PERSONAL_KEYS_MAX, USERS_MAX, member_identity};
+use crate::row::user::{
+    EARLIER_TEAMS_MAX, LOGIN_TTL, PERSONAL_KEYS_MAX, USERS_MAX, member_identity, role_identity,
+};
 use crate::row::{
     CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, ConsoleSession,
     Credential, Fault, Issuer, IssuerState, Read as _, Record, Requester, Revoked, Subject, User,
@@ -89,7 +90,7 @@ fn resolve(
     ctx: &ApplyContext<'_>,
     command: &SignIn,
     login: &LoginSettings,
-    subject: String,
+    subject_id: String,
     pinned: Option<&User>,
 ) -> User {
     let explicit = login.names.get(&command.subject);
@@ -102,15 +103,12 @@ fn resolve(
     // A renamed user gets no roles, because a certificate with the new name would count as a
     // second person.
     let roles = command.roles.iter().filter(|_| renamed.is_none());
-    let roles = roles.map(|role| match role.starts_with("cluster/") {
-        true => format!("{role}/{name}"),
-        false => format!("org/{organization}/{role}/{name}"),
-    });
+    let roles = roles.map(|role| role_identity(organization, role, name));
     User {
         organization: organization.clone(),
         name: name.clone(),
         issuer: command.issuer.clone(),
-        subject,
+        subject_id,
         // The agent's name can contain the user's, and a new agent would escape the old one's stops.
         agent: renamed.map_or(&command.agent, |pinned| &pinned.agent).clone(),
         team: command.team.clone(),
@@ -118,9 +116,16 @@ fn resolve(
             .chain(roles)
             .collect(),
         signed_in_at: ctx.now(),
-        sign_in_due: ctx.now().plus(login.sign_in_interval),
+        sign_in_due: Some(ctx.now().plus(login.sign_in_interval)),
         removed_identities: BTreeSet::new(),
         daily_sessions: pinned.map_or((0, 0), |pinned| pinned.daily_sessions),
+        earlier_teams: pinned
+            .into_iter()
+            .flat_map(|pinned| pinned.team.iter().chain(&pinned.earlier_teams))
+            .filter(|team| command.team.as_ref() != Some(*team))
+            .take(EARLIER_TEAMS_MAX)
+            .cloned()
+            .collect(),
     }
 }
 
@@ -135,7 +140,7 @@ fn may_have_name(
     if let Some((subject, _)) = login.names.iter().find(|(_, name)| **name == new.name) {
         return Ok(*subject == command.subject);
     }
-    let Some(old) = old.filter(|old| old.subject != new.subject) else {
+    let Some(old) = old.filter(|old| old.subject_id != new.subject_id) else {
         return Ok(true);
     };
     // After a move to another identity provider, everyone has a new subject.
@@ -143,7 +148,7 @@ fn may_have_name(
         if ctx
             .rows
             .get::<Issuer>(name)?
-            .is_some_and(|issuer| old.subject.starts_with(&Subject::prefix(&issuer.url)))
+            .is_some_and(|issuer| old.subject_id.starts_with(&Subject::prefix(&issuer.url)))
         {
             return Ok(false);
         }
@@ -201,7 +206,7 @@ fn update_credentials(
     old: &User,
     new: &User,
 ) -> Result<(), Fault> {
-    let is_replaced = old.subject != new.subject || old.issuer.name != new.issuer.name;
+    let is_replaced = old.subject_id != new.subject_id || old.issuer.name != new.issuer.name;
     let loses_role = old
         .identities
         .iter()
@@ -231,15 +236,15 @@ fn pin(ctx: &mut ApplyContext<'_>, pinned: Option<User>, old: Option<User>, new:
         previous.identities = vec![previous.id()];
         user::save(ctx, previous)?;
     }
-    if let Some(old) = old.filter(|old| old.subject != new.subject)
+    if let Some(old) = old.filter(|old| old.subject_id != new.subject_id)
         && ctx
             .rows
-            .get::<Subject>(&old.subject)?
+            .get::<Subject>(&old.subject_id)?
             .is_some_and(|pin| pin.user == new.id())
     {
-        ctx.remove::<Subject>(&old.subject);
+        ctx.remove::<Subject>(&old.subject_id);
     }
-    ctx.save(Record::new(new.subject.clone(), Subject { user: new.id() }));
+    ctx.save(Record::new(new.subject_id.clone(), Subject { user: new.id() }));
     Ok(())
 }
 
@@ -339,7 +344,7 @@ pub(crate) fn suspend(ctx: &mut ApplyContext<'_>, command: &SuspendUser) -> Appl
             .get::<Subject>(&Subject::id(&issuer.url, &command.subject))?
         && let Some(user) = ctx.rows.get::<User>(&pin.user)?
         && user.issuer.name == command.issuer.name
-        && user.sign_in_due != Timestamp::ZERO
+        && user.sign_in_due.is_some()
     {
         user::suspend(ctx, &pin.user)?;
         revocation::cancel_pending_actions(ctx, &pending_actions::user_key(&pin.user))?;

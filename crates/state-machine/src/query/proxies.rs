@@ -73,10 +73,12 @@ pub fn outage_permit<R: Rows>(
     if indexed.len() >= STOPPED_RUNS_MAX {
         return Ok(None);
     }
-    let (owner, mut stopped) = (SessionOwner::of(&caller.attribution), Vec::new());
+    // The holder does not show whether its key is a personal key, so both owners' stops count.
+    let owners = [false, true].map(|is_personal| SessionOwner::of_runs(&caller.attribution, is_personal));
+    let mut stopped = Vec::new();
     for (key, _) in indexed {
         if let Key::StoppedRun(id) = key
-            && id.owner == owner
+            && owners.contains(&id.owner)
             && let Some(run) = rows.get::<Run>(&id)?
         {
             let latest = run.session.as_ref().map(|id| rows.session(id)).transpose()?;

@@ -23,7 +23,7 @@ pub fn latest_session<R: Rows>(
     register: &Register,
     log_index: u64,
 ) -> Result<Option<Registered>, Fault> {
-    let (Some(cluster), Some(run)) = (rows.cluster()?, session_lookup::run_id(register)) else {
+    let (Some(cluster), Some(run)) = (rows.cluster()?, session_lookup::run_id(rows, register)?) else {
         return Ok(None);
     };
     let Some(id) = rows.get::<Run>(&run)?.and_then(|run| run.session) else {

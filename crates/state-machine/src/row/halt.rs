@@ -48,7 +48,7 @@ haltgate_decision::stored! {
         /// Whether a release requires two users.
         9 two_person: bool,
         /// The first user's release request.
-        10 release_requested: Option<PendingRelease>,
+        10 release_requested: Option<FirstRequest>,
         /// Whether the halt has been engaged in drain mode, even if `mode` is now stricter.
         11 drains: bool,
         /// The party that engaged the halt.
@@ -107,7 +107,7 @@ impl Halt {
     }
 }
 
-impl PendingRelease {
+impl FirstRequest {
     /// Returns whether `name` can confirm this release. That requires a different user than the
     /// requester, and a request that has not expired. Certificates and service tokens with the same
     /// user name count as one user.
@@ -119,7 +119,7 @@ impl PendingRelease {
 
 haltgate_decision::stored! {
     /// The first of two requests under the two-person rule.
-    pub struct PendingRelease {
+    pub struct FirstRequest {
         /// The identity that made the request.
         0 by: String,
         /// The log time of the request.

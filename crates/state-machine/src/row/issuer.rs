@@ -10,7 +10,7 @@ use haltgate_decision::{AgentId, AttributeValue, Digest, DurationNs, Organizatio
 use crate::encoding::{Canonical, encoded_len};
 pub use crate::principal::IssuerRef;
 use crate::principal::PROBE_ORGANIZATION;
-use crate::row::halt::PendingRelease;
+use crate::row::halt::FirstRequest;
 use crate::row::refusal::InvalidError;
 use crate::row::user::UserCredential;
 
@@ -98,7 +98,7 @@ haltgate_decision::stored! {
         /// The proposed settings.
         0 issuer: Issuer,
         /// The first admin's request.
-        1 requested: PendingRelease,
+        1 requested: FirstRequest,
     }
 }
 
@@ -191,7 +191,7 @@ impl Issuer {
     }
 
     /// Returns whether every token that `old` accepts keeps its identity and its roles.
-    pub fn only_widens(&self, old: &Self) -> bool {
+    pub fn includes(&self, old: &Self) -> bool {
         let mapping = |issuer: &Self| Self {
             require: BTreeMap::new(),
             allow_everyone: false,

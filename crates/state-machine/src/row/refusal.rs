@@ -543,6 +543,8 @@ haltgate_decision::stored! {
         233 TooManyPersonalKeys(usize),
         #[error("your personal keys have opened {0} sessions today (UTC), which is the limit; continue an open session, or ask an operator for an API key")]
         234 TooManyDailySessions(u32),
+        #[error("the kill switch is engaged for {0}; an admin must release it before the run can continue in another team")]
+        235 HaltedInEarlierTeam(String),
     }
 }
 

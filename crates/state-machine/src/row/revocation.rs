@@ -5,7 +5,7 @@
 use haltgate_decision::Timestamp;
 
 use crate::owner::Owner;
-use crate::row::halt::PendingRelease;
+use crate::row::halt::FirstRequest;
 
 /// The maximum number of revocations. Every node stores all of them in memory.
 pub const REVOKED_MAX: usize = 10_000;
@@ -31,7 +31,7 @@ haltgate_decision::stored! {
         /// Whether reinstating requires two users.
         3 two_person: bool,
         /// The first user's request to reinstate.
-        4 reinstate_requested: Option<PendingRelease>,
+        4 reinstate_requested: Option<FirstRequest>,
     }
 }
 

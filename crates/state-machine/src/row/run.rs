@@ -184,7 +184,22 @@ impl Session {
             organization: self.organization.clone(),
             agent: self.agent.clone(),
             key,
-            owner: SessionOwner::of(self.attribution()),
+            owner: self.run_owner(),
         }
+    }
+
+    /// Returns the name of a personal key's run with the current team added. The session also obeys
+    /// a halt under that name, because an operator may not know which kind of key the run uses.
+    pub fn run_id_with_team(&self) -> Option<RunId> {
+        self.is_personal.and(self.team())?;
+        Some(RunId {
+            owner: SessionOwner::of(self.attribution()),
+            ..self.run_id()?
+        })
+    }
+
+    /// Returns the owner of the session and of its run.
+    pub(crate) fn run_owner(&self) -> Option<Box<SessionOwner>> {
+        SessionOwner::of_runs(self.attribution(), self.is_personal.is_some())
     }
 }

@@ -156,6 +156,8 @@ haltgate_decision::stored! {
         46 pruned_below: Option<u64>,
         /// The latest time in a timed ID that this session or a predecessor has forgotten.
         47 forgotten_to: Option<Timestamp>,
+        /// Set if a personal key has registered the session or its root.
+        48 is_personal: Option<bool>,
     }
 }
 
@@ -199,6 +201,7 @@ impl Session {
             evicted_until: None,
             pruned_below: None,
             forgotten_to: None,
+            is_personal: None,
             conversations: None,
             blocks_key: false,
             settled_below: None,

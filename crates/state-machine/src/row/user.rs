@@ -21,6 +21,8 @@ pub const PERSONAL_KEYS_MAX: usize = 16;
 /// The maximum number of sessions that a user's personal keys can open per UTC day. Users share an
 /// agent, and one of them must not use up its sessions and runs.
 pub const DAILY_SESSIONS_MAX: u32 = 2_000;
+/// The number of previous teams that are kept. Each registration reads one row for each of them.
+pub const EARLIER_TEAMS_MAX: usize = 16;
 /// The longest lifetime of a login.
 pub const LOGIN_TTL: DurationNs = DurationNs::from_secs(3600);
 
@@ -34,7 +36,7 @@ haltgate_decision::stored! {
         /// The issuer with which the user signed in.
         2 issuer: IssuerRef,
         /// The [ID of the subject](Subject::id) that has this name.
-        3 subject: String,
+        3 subject_id: String,
         /// The agent of the user's personal keys.
         4 agent: AgentId,
         /// The user's team.
@@ -44,12 +46,14 @@ haltgate_decision::stored! {
         6 identities: Vec<String>,
         /// The log time of the sign-in.
         7 signed_in_at: Timestamp,
-        /// The end of the sign-in interval that applied then, or zero if the user is suspended.
-        8 sign_in_due: Timestamp,
+        /// The end of the sign-in interval that applied then, or `None` if the user is suspended.
+        8 sign_in_due: Option<Timestamp>,
         /// The identities that the organization's revocation has removed from `identities`.
         9 removed_identities: BTreeSet<String>,
         /// The number of days from the Unix epoch to a day, and the sessions opened on that day.
         10 daily_sessions: (u64, u32),
+        /// The user's previous teams, latest first.
+        11 earlier_teams: Vec<AttributeValue>,
     }
 
     /// Pins an account at an identity provider to a user.
@@ -94,6 +98,13 @@ impl User {
             })),
             ..Principal::agent(&self.organization, &self.agent)
         }
+    }
+
+    /// Returns the time at which the user's credentials stop working, given the issuer's current
+    /// sign-in interval. Raising the interval does not extend an earlier sign-in.
+    pub fn sign_in_deadline(&self, interval: DurationNs) -> Timestamp {
+        self.sign_in_due
+            .map_or(Timestamp::ZERO, |due| due.min(self.signed_in_at.plus(interval)))
     }
 
     /// Removes the user's identities in the organization.
@@ -147,5 +158,13 @@ impl Subject {
 
 /// Returns the ID of a [`User`].
 pub fn member_identity(organization: &OrganizationId, name: &AgentId) -> String {
-    format!("org/{organization}/member/{name}")
+    role_identity(organization, "member", name)
+}
+
+/// Returns a user's identity for a role of an issuer, such as `operator` or `cluster/admin`.
+pub fn role_identity(organization: &OrganizationId, role: &str, name: &AgentId) -> String {
+    match role.starts_with("cluster/") {
+        true => format!("{role}/{name}"),
+        false => format!("org/{organization}/{role}/{name}"),
+    }
 }

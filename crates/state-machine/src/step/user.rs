@@ -1,13 +1,14 @@
 //! Stores [users](crate::row::user), and creates and ends their credentials.
 
-use haltgate_decision::{CredentialId, Digest, Timestamp};
+use haltgate_decision::{AgentId, CredentialId, Digest, Timestamp};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::principal::Principal;
+use crate::principal::{Principal, SessionOwner};
 use crate::row::key::user_credential_range;
 use crate::row::refusal::PreconditionError;
-use crate::row::user::{DAILY_SESSIONS_MAX, LOGINS_MAX, UserCredential};
-use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Read as _, Record, User};
+use crate::row::user::{DAILY_SESSIONS_MAX, LOGINS_MAX, UserCredential, member_identity};
+use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Read as _, Record, Session, User};
+use crate::scope::{RunId, Scope};
 use crate::step::credential;
 
 /// Returns the user whose login or console credential the caller presented, if it did.
@@ -85,9 +86,30 @@ pub(crate) fn end_credentials(
 pub(crate) fn suspend(ctx: &mut ApplyContext<'_>, member: &str) -> Result<(), Fault> {
     let id = member.to_owned();
     let mut user = ctx.require::<User>(&id)?;
-    user.sign_in_due = Timestamp::ZERO;
+    user.sign_in_due = None;
     ctx.save(user);
     end_credentials(ctx, member, |found| !found.is_personal_key())
+}
+
+/// Refuses the session of a personal key if its run is halted under a
+/// [name with a team](Session::run_id_with_team) that the user has left.
+pub(crate) fn check_earlier_teams(ctx: &ApplyContext<'_>, session: &Session) -> ApplyResult<()> {
+    if let Some(name) = session.is_personal.and(session.user())
+        && let Ok(id) = AgentId::parse(name.as_str())
+        && let Some(run) = session.run_id()
+        && let Some(user) = ctx
+            .rows
+            .get::<User>(&member_identity(&session.organization, &id))?
+    {
+        for team in user.earlier_teams {
+            let owner = SessionOwner::new(Some(team), Some(name.clone()));
+            let scope = Scope::Run(RunId { owner, ..run.clone() });
+            if ctx.rows.halts(&scope)?.is_engaged() {
+                return Err(PreconditionError::HaltedInEarlierTeam(scope.to_string()).into());
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns a new personal key or login of a user.

@@ -279,7 +279,7 @@ impl Tenant {
             ttl: None,
             max_level: None,
             secret: Some(Digest::sha256(b"secret")),
-            certificate_expires_at: None,
+            expires_at_most: None,
         };
         self.send(Command::Delegate(delegate))
     }

@@ -390,7 +390,7 @@ impl Generator {
             ttl: Some(DurationNs::from_secs(*ttl)),
             max_level: request.is_multiple_of(4).then_some(1),
             secret: Some(digest(0)),
-            certificate_expires_at: None,
+            expires_at_most: None,
         }))
     }
 

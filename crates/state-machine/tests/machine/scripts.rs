@@ -414,7 +414,7 @@ impl Script {
             ttl: args.take_key("ttl").map(parse_duration).transpose()?,
             max_level: args.take_key("max_level").map(str::parse).transpose()?,
             secret: Some(haltgate_decision::Digest::sha256(b"secret")),
-            certificate_expires_at: None,
+            expires_at_most: None,
         })
     }
 

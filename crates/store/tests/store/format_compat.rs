@@ -2,6 +2,7 @@
 //!
 //! `scripts/generate/data-fixture` creates each archive in `tests/data_fixtures` by running a node and
 //! stopping it. The file `expected` in the archive contains the status that the node last reported.
+//! `tests/e2e/cli/test_data_fixtures.py` reads the backup and the audit export in the same archives.
 
 use std::fs;
 use std::path::Path;

@@ -35,6 +35,7 @@ fn record(name: &str, number: u64) -> RecordedCall {
         called_at: Timestamp::from_nanos(number),
         expires_at: Timestamp::from_nanos(number + 10_000),
         attributes: None,
+        purpose: None,
     }
 }
 

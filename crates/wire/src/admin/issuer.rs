@@ -165,6 +165,8 @@ fn check_urls(message: &proto::Issuer) -> Result<(), ValidationError> {
     }
     if let Some(host) = origin(&message.proxy_url).and_then(|origin| origin.strip_prefix("http://"))
         && !matches!(host.split(':').next(), Some("localhost" | "127.0.0.1"))
+        && host != "[::1]"
+        && !host.starts_with("[::1]:")
     {
         return reject(
             "proxy_url",

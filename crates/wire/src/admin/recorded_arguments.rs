@@ -77,6 +77,7 @@ pub fn recorded_call(call: RecordedCall, edit: Option<RecordedCall>) -> proto::R
         call_number: call.call_number,
         tool_name: call.tool.to_string(),
         approval_id: call.approval.as_ref().map_or(String::new(), ToString::to_string),
+        purpose: call.purpose.clone().unwrap_or_default(),
         called_at_ns: nanoseconds(call.called_at),
         expires_at_ns: nanoseconds(call.expires_at),
         ..proto::RecordedCall::default()

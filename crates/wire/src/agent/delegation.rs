@@ -56,6 +56,6 @@ pub fn delegate(message: &proto::DelegateRequest, by: Principal) -> Result<Deleg
             .map(|seconds| DurationNs::from_secs(seconds.into())),
         max_level: message.max_level,
         secret,
-        certificate_expires_at: None,
+        expires_at_most: None,
     })
 }

@@ -1,4 +1,5 @@
-//! The session keys of an LLM proxy, and its messages for forwarding requests during an outage.
+//! Definitions for both the nodes and an LLM proxy: session keys, the form of a JWT, and the
+//! messages for forwarding requests during an outage.
 
 use std::time::Duration;
 
@@ -20,6 +21,13 @@ const INSTANCE_BYTES_MAX: usize = 128;
 pub const SESSION_KEY_PREFIX: &str = "proxy:";
 /// The session key for those requests if they have a JWT or a personal key.
 pub const IDENTITY_SESSION_KEY: &str = "proxy:default";
+/// The encoded start of a JWT whose header is compact JSON.
+pub const JWT_PREFIX: &str = "eyJ";
+
+/// Returns whether a credential has the form of a signed JWT. Haltgate's own contain no dots.
+pub fn is_jwt(credential: &str) -> bool {
+    credential.starts_with(JWT_PREFIX) && credential.matches('.').count() == 2
+}
 
 /// Returns the session key to use with a credential that its holder can replace. It does not
 /// depend on the credential, so a new one resets no limit or stop.

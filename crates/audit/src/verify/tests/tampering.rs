@@ -2,14 +2,14 @@
 //!
 //! The tests modify the sample chain of 12 entries that [`Chain`] describes. It has four seals
 //! (signatures of ranges of entries), which cover the entries 1–3, 4–5, 6–8 and 9–10. Entry 5
-//! rotates the signing key.
+//! retires the first signing key.
 
 use super::{
     CHAIN_ID, Chain, chain, chain_signature_error, checkpoint_for, key_a, key_c, relink, unknown_key_error,
     verify,
 };
-use crate::crypto::keyring::KeyChange;
 use crate::crypto::signer::Signer;
+use crate::detail::Detail;
 use crate::entry::Entry;
 use crate::error::{ChainError, Error};
 use crate::kind::Kind;
@@ -174,7 +174,7 @@ fn tampering_is_reported_at_the_affected_entry() {
             chain_signature_error(6, 8),
         ),
         (
-            "sealed by a key after its rotation",
+            "sealed by a key after its retirement",
             |chain| {
                 chain.seals[2] = seal(&key_a(), &chain.entries[5..8]).unwrap();
             },
@@ -185,7 +185,7 @@ fn tampering_is_reported_at_the_affected_entry() {
             },
         ),
         (
-            "sealed across its own rotation",
+            "sealed across its own retirement",
             |chain| {
                 chain.seals[1] = seal(&key_a(), &chain.entries[3..8]).unwrap();
                 chain.seals.remove(2);
@@ -201,25 +201,15 @@ fn tampering_is_reported_at_the_affected_entry() {
             |chain| {
                 let attacker = Signer::from_seed(&[9; 32]);
                 chain.entries[3].kind = Kind::KeyRegistered;
-                chain.entries[3].detail = KeyChange::register(attacker.public(), "n").to_detail();
+                chain.entries[3].detail = Detail::KeyRegistered {
+                    public_key: attacker.public(),
+                    node: "n".into(),
+                };
                 relink(&mut chain.entries);
                 chain.seals[1] = seal(&attacker, &chain.entries[3..5]).unwrap();
             },
             4,
             unknown_key_error(&Signer::from_seed(&[9; 32])),
-        ),
-        (
-            "rotated by an unknown key's signature",
-            |chain| {
-                let attacker = Signer::from_seed(&[9; 32]);
-                let mut change = KeyChange::rotate(&attacker, attacker.public(), "a", CHAIN_ID);
-                change.replaces.as_mut().unwrap().key_id = key_a().key_id().to_owned();
-                chain.entries[4].detail = change.to_detail();
-                relink(&mut chain.entries);
-                chain.seals[1] = seal(&key_a(), &chain.entries[3..5]).unwrap();
-            },
-            5,
-            Error::KeyChangeSignature,
         ),
     ];
     for (name, tamper, sequence, cause) in cases {
@@ -310,7 +300,7 @@ fn external_checkpoint_detects_truncation_and_rollback() {
         (
             "unsealed tail rewritten",
             |chain| {
-                chain.entries[10].detail = crate::Detail::Note {
+                chain.entries[10].detail = Detail::Note {
                     note: "forged".into(),
                 };
                 relink(&mut chain.entries);
@@ -371,7 +361,7 @@ fn external_checkpoint_detects_truncation_and_rollback() {
             Error::CheckpointUnsigned,
         ),
         (
-            "signed by a key that was rotated",
+            "signed by a key that was retired",
             |_| {},
             checkpoint_for(&chain().entries, &key_a()),
             12,

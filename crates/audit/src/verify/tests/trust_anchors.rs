@@ -13,8 +13,9 @@ use haltgate_decision::value::time::Timestamp;
 use super::{checkpoint_for, key_a, key_b};
 use crate::canonical_encoding;
 use crate::chain::{ChainHead, link};
-use crate::crypto::keyring::{KeyChange, KeyRing};
+use crate::crypto::keyring::KeyRing;
 use crate::crypto::signer::{Signer, chain_id};
+use crate::detail::Detail;
 use crate::entry::Entry;
 use crate::error::{ChainError, Error};
 use crate::kind::Kind;
@@ -38,7 +39,10 @@ fn chain_with_id(id: &str, keys: [&Signer; 2], ranges: &[(usize, &Signer)]) -> (
         let entry = match sequence {
             1 => Entry::blank(Kind::Genesis, time),
             2 | 3 => Entry {
-                detail: KeyChange::register(keys[usize::from(sequence == 3)].public(), "n").to_detail(),
+                detail: Detail::KeyRegistered {
+                    public_key: keys[usize::from(sequence == 3)].public(),
+                    node: "n".into(),
+                },
                 ..Entry::blank(Kind::KeyRegistered, time)
             },
             _ => Entry::blank(Kind::Verdict, time),
@@ -241,7 +245,10 @@ fn forgery_with_new_keys_is_rejected_or_not_authenticated() {
     for sequence in 9..=12 {
         let time = Timestamp::from_nanos(1_700_000_000_000_000_000 + sequence);
         let entry = Entry {
-            detail: KeyChange::register(forger.public(), "n").to_detail(),
+            detail: Detail::KeyRegistered {
+                public_key: forger.public(),
+                node: "n".into(),
+            },
             ..Entry::blank(Kind::KeyRegistered, time)
         };
         let linked = link(&head, entry);

@@ -28,9 +28,6 @@ struct Args {
     /// The duration of the measurement, in seconds.
     #[arg(long, global = true, default_value_t = 8)]
     seconds: u64,
-    /// The duration of the warm-up before the measurement, in seconds.
-    #[arg(long, global = true, default_value_t = 2)]
-    warmup_seconds: u64,
     /// The number of this repetition, starting at 1. Each repetition uses different calls and
     /// nonces.
     #[arg(long, global = true, default_value_t = 1)]
@@ -130,7 +127,6 @@ async fn etcd(
 async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Measurements, Error> {
     let shared = Arc::new(SharedCounters::default());
     let barrier = Arc::new(Barrier::new(deciders.len()));
-    let warmup = Duration::from_secs(args.warmup_seconds);
     let window = Duration::from_secs(args.seconds);
     let connections = u64::from(args.connections);
     let tasks = (0..connections).zip(deciders).map(|(number, mut decider)| {
@@ -139,7 +135,7 @@ async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Meas
         let barrier = Arc::clone(&barrier);
         tokio::spawn(async move {
             barrier.wait().await;
-            let start = Instant::now() + warmup;
+            let start = Instant::now() + haltgate_bench::WARMUP;
             run_closed_loop(&mut decider, &mut calls, start, start + window).await
         })
     });

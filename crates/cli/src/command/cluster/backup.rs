@@ -45,7 +45,7 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
         let row = |backup: &Manifest| {
             json!({
                 "name": backup.name, "chain_id": backup.chain_id,
-                "head_sequence": backup.head_sequence, "digest": backup.digest,
+                "head_sequence": backup.head_sequence, "digest": backup.digest().to_string(),
             })
         };
         output.list(
@@ -72,8 +72,15 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
             bar.set_message("Preparing the new cluster");
         }
     };
-    let restored =
-        haltgate_server::restore(&config, &opened.state, justification, &args.revoke, on_progress).await;
+    let restored = haltgate_server::restore(
+        &config,
+        &opened.state,
+        opened.manifest.digest(),
+        justification,
+        &args.revoke,
+        on_progress,
+    )
+    .await;
     bar.finish_and_clear();
     let cluster_id = restored.map_err(CliError::failure)?;
     report(output, &opened, Some(&cluster_id));
@@ -83,7 +90,7 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
 /// Describes a backup and, after a restore, the new cluster.
 fn report(output: Output, backup: &RestorableBackup, restored_as: Option<&str>) {
     let (state, manifest, action) = (&backup.state, &backup.manifest, backup.log_action);
-    let (head, time, digest) = (&state.head, state.time.utc(), &manifest.digest);
+    let (head, time, digest) = (&state.head, state.time.utc(), manifest.digest().to_string());
     let (log, new_entries) = match (manifest.first_sequence, action) {
         (None, _) => ("not included".to_owned(), None),
         (Some(_), LogAction::Skipped) => ("not verified".to_owned(), None),

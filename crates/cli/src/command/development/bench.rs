@@ -11,7 +11,6 @@ pub async fn run(args: Bench, output: Output) -> Result<(), CliError> {
         connections: args.connections,
         spread: args.spread,
         seconds: args.seconds,
-        warmup_seconds: args.warmup_seconds,
         repeat: args.repeat,
         stream: args.stream,
         rate: args.rate,

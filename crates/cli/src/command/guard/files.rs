@@ -56,7 +56,7 @@ pub fn read_as_limits(path: &Path) -> Result<serde_json::Value, CliError> {
     };
     let limits = haltgate_wire::guard_config::limits(&config).map_err(|error| {
         file_error(path)(error)
-            .with_hint("docs/how-to/limit-one-run.md lists the settings that a run can have")
+            .with_hint("docs/how-to/set-a-budget.md lists the settings that a run can have")
     })?;
     haltgate_state_machine::guard::run_limits::check(&limits).map_err(file_error(path))?;
     serde_json::to_value(config).map_err(file_error(path))

@@ -74,6 +74,7 @@ fn print_call(call: &admin::RecordedCall) {
         "expires_at",
     ];
     fields.extend((!call.approval_id.is_empty()).then_some("approval"));
+    fields.extend((!call.purpose.is_empty()).then_some("purpose"));
     for (name, params, is_truncated) in [
         ("params", &call.params_json, call.truncated),
         ("edited_params", &call.edited_params_json, call.edited_truncated),
@@ -98,6 +99,7 @@ fn call_json(call: &admin::RecordedCall) -> Value {
         "call_number": call.call_number,
         "tool": call.tool_name,
         "approval": call.approval_id,
+        "purpose": call.purpose,
         "params": text(&call.params_json),
         "truncated": call.truncated,
         "params_hash": hex(&call.params_hash),

@@ -64,7 +64,7 @@ pub async fn get(
         team: user.team.as_ref().map(ToString::to_string).unwrap_or_default(),
         agent_id: user.agent.to_string(),
         issuer: user.issuer.name.to_string(),
-        sign_in_due_ns: nanoseconds(user.signed_in_at.plus(interval).min(user.sign_in_due)),
+        sign_in_due_ns: nanoseconds(user.sign_in_deadline(interval)),
         proxy_url: settings.and_then(|login| login.proxy_url).unwrap_or_default(),
         identities: user.identities,
         keys: keys.iter().map(|(id, key)| admin::credential(id, key)).collect(),

@@ -186,6 +186,10 @@ pub(super) fn records_for_decision(
         digest,
         params,
         attributes: None,
+        purpose: approval
+            .proposal
+            .as_ref()
+            .map(|reviewed| reviewed.proposal.purpose.clone()),
         // Both records get the time of the original call, so that an erasure covers them even if it
         // was committed while the call was waiting for approval.
         called_at: approval.opened_at,

@@ -33,10 +33,10 @@ pub async fn delegate(
     let mut command = haltgate_wire::agent::delegation::delegate(&message, by)?;
     if let PresentedCredential::Certificate { not_after, .. } = &ctx.caller.credential {
         let since_epoch = DurationNs::from_secs(u64::try_from(*not_after).unwrap_or(0));
-        command.certificate_expires_at = Some(Timestamp::ZERO.plus(since_epoch));
+        command.expires_at_most = Some(Timestamp::ZERO.plus(since_epoch));
     }
     if let PresentedCredential::Jwt(_) = &ctx.caller.credential {
-        command.certificate_expires_at = Some(state.cluster.now().plus(JWT_DELEGATION_MAX));
+        command.expires_at_most = Some(state.cluster.now().plus(JWT_DELEGATION_MAX));
     }
     state.check_session_owner(ctx, &command.parent).await?;
     let child = state.propose(ctx, command).await?.session;

@@ -81,6 +81,7 @@ fn open(ctx: &mut ApplyContext<'_>, command: &Delegate, mut parent: Record<Sessi
             .is_agent_chosen
             .or(command.by.can_choose_agent().then_some(true)),
         attribution: parent.attribution.clone(),
+        is_personal: parent.is_personal,
         delegation: Some(Box::new(Delegation {
             ancestors,
             session: id.clone(),
@@ -276,7 +277,7 @@ fn issue_credential(
         }
         (presented, _) => (
             presented.clone(),
-            command.certificate_expires_at.unwrap_or(Timestamp::MAX),
+            command.expires_at_most.unwrap_or(Timestamp::MAX),
         ),
     };
     let credential = Credential {

@@ -371,7 +371,7 @@ fn enter_child(world: &mut World, name: &str, budget: Option<i64>) {
         ttl: Some(DurationNs::from_secs(10)),
         max_level: None,
         secret: None,
-        certificate_expires_at: None,
+        expires_at_most: None,
     }));
     let Reply::Registered(child) = reply else {
         panic!("{reply:?}")

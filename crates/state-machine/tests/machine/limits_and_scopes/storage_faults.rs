@@ -31,3 +31,15 @@ fn retried_register_reports_an_unreadable_session() {
     let result = apply(&mut Overlay::over(&world.rows), input, &retry);
     assert_eq!(result.err(), Some(Fault::WrongRow(key)));
 }
+
+#[test]
+fn call_gets_no_verdict_from_a_corrupt_session() {
+    let mut world = World::with_guard(Guard::default());
+    let key = Key::Session(world.session.clone());
+    world.rows.insert(key.clone(), Row::Empty);
+
+    let call = batch(9, 1, vec![Command::PreExec(world.default_call(1))]);
+    let position = Position { term: 1, index: 10 };
+    let result = apply(&mut Overlay::over(&world.rows), position, &call);
+    assert_eq!(result.err(), Some(Fault::WrongRow(key)));
+}

@@ -257,7 +257,7 @@ impl World {
             ttl: None,
             max_level: None,
             secret: Some(Digest::sha256(&[])),
-            certificate_expires_at: None,
+            expires_at_most: None,
         }))
     }
 }

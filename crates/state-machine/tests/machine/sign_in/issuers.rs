@@ -206,8 +206,10 @@ fn restore_removes_roles_and_requires_a_new_sign_in() {
         restore(&mut world.rows, Timestamp::from_nanos(world.now), 200).unwrap();
         assert!(!world.is_valid(&key) && query::issuer_proposals(&world.rows).unwrap().is_empty());
         world.refuses_login("1", "ada", &["cluster/admin"], "cannot grant");
-        world.login("1", "ada", &[]);
-        assert!(world.is_valid(&key) && !world.is_valid(&login));
+        let new_login = world.login("1", "ada", &[]);
+        assert!(!world.is_valid(&key) && !world.is_valid(&login));
+        let new_key = world.obtain(issue_key(&new_login));
+        assert!(world.is_valid(&new_key));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests of users' names, logins and personal keys.
 
-use haltgate_decision::{AttributeValue, Digest, DurationNs, HaltMode, OrganizationId, Verdict};
+use haltgate_decision::{AttributeValue, Digest, DurationNs, HaltMode, NanoUsd, OrganizationId, Verdict};
 use haltgate_state_machine::command::{
     BudgetAction, ChangeBudget, EndConsole, Engage, IssueCredential, IssueToken, Principal, RevokeCredential,
     SignIn, SignOut, SuspendUser,
@@ -8,7 +8,7 @@ use haltgate_state_machine::command::{
 use haltgate_state_machine::query::{self, Page};
 use haltgate_state_machine::row::user::{DAILY_SESSIONS_MAX, LOGINS_MAX, PERSONAL_KEYS_MAX};
 use haltgate_state_machine::row::{Credential, Issuer, Key, Read, Row, TokenAccess, bytes};
-use haltgate_state_machine::{Command, Scope};
+use haltgate_state_machine::{Command, Guard, Reply, Scope};
 
 use super::fixture::{
     ADA, HOUR, ROOT, World, acting_as, caller, issue_key, issuer, name, new_request, open_console, open_run,
@@ -23,9 +23,40 @@ fn acme() -> OrganizationId {
 }
 
 fn halt_ada(by: Principal) -> Command {
+    halt(by, Scope::User(acme(), AttributeValue::parse("ada").unwrap()))
+}
+
+/// Signs ada in with another team, and updates the caller that presents her key.
+fn move_to_team(world: &mut World, key: &mut Principal, team: &str) {
+    let team = AttributeValue::parse(team).ok();
+    key.attribution.as_mut().unwrap().team.clone_from(&team);
+    world.accepts(Command::SignIn(SignIn {
+        team,
+        ..sign_in(&world.rows, "1", "ada", &[])
+    }));
+}
+
+fn world_with_personal_key() -> (World, Principal) {
+    let mut world = World::with_issuer(&issuer(&[]));
+    let login = world.login("1", "ada", &[]);
+    let key = world.obtain(issue_key(&login));
+    (world, key)
+}
+
+fn set_budget(settings: &str) -> Command {
+    Command::ChangeBudget(ChangeBudget {
+        by: caller(ROOT),
+        target: "org/acme/budget/daily".parse().unwrap(),
+        action: BudgetAction::Set(sample_budgets::settings(settings).into()),
+        request: new_request(),
+        justification: "test".into(),
+    })
+}
+
+fn halt(by: Principal, scope: Scope) -> Command {
     Command::Engage(Engage {
         by,
-        scope: Scope::User(acme(), AttributeValue::parse("ada").unwrap()),
+        scope,
         reason: "test".into(),
         incident_id: String::new(),
         request: new_request(),
@@ -230,21 +261,126 @@ fn personal_key_works_only_within_the_sign_in_interval() {
 }
 
 #[test]
-fn personal_key_follows_the_team() {
-    let mut world = World::with_issuer(&issuer(&[]));
-    let login = world.login("1", "ada", &[]);
-    let mut key = world.obtain(issue_key(&login));
-    world.call_as(&key);
-    let child = world.delegate_as(&key);
-    let team = AttributeValue::parse("web").ok();
-    world.accepts(Command::SignIn(SignIn {
-        team: team.clone(),
-        ..sign_in(&world.rows, "1", "ada", &[])
-    }));
-    world.refuses(open_run(&key), "retry");
+fn personal_key_and_its_session_follow_the_team() {
+    let (mut world, mut key) = world_with_personal_key();
+    world.accepts(set_budget("1/day each=team"));
+    assert_eq!(world.call_as(&key).verdict, Verdict::Allow);
+    let (child, outdated, session) = (world.delegate_as(&key), key.clone(), world.session.clone());
+    move_to_team(&mut world, &mut key, "web");
+    world.refuses(open_run(&outdated), "retry");
     assert!(!world.is_valid(&child));
-    key.attribution.as_mut().unwrap().team = team;
-    world.accepts(open_run(&key));
+    // The old team's budget is used up, and the new team's covers one call.
+    assert_eq!(world.call_as(&key).verdict, Verdict::Allow);
+    assert_eq!(world.session, session);
+    // With a run of his own, bob is denied only because ada's call was charged to the new team.
+    let bob = world.obtain(Command::SignIn(SignIn {
+        team: AttributeValue::parse("web").ok(),
+        ..sign_in(&world.rows, "2", "bob", &[])
+    }));
+    let key = world.obtain(issue_key(&bob));
+    assert_eq!(world.call_as(&key).verdict, Verdict::Deny);
+}
+
+#[test]
+fn run_keeps_its_halt_breaker_and_budget_in_a_new_team() {
+    let stops: [fn(&mut World, &Principal); 3] = [
+        |world, key| {
+            world.call_as(key);
+            world.accepts(halt(caller(ROOT), Scope::Session(world.session.clone())));
+        },
+        |world, key| assert!((0..50).any(|_| world.call_as(key).verdict == Verdict::Deny && world.tripped())),
+        |world, key| {
+            let Command::Register(mut register) = open_run(key) else {
+                unreachable!()
+            };
+            let limits = Guard {
+                budget: Some(NanoUsd::new(1_000_000_000)),
+                ..Guard::default()
+            };
+            register.limits = Some(limits.into());
+            world.accepts(Command::Register(register));
+            assert_eq!(world.call_as(key).verdict, Verdict::Allow);
+        },
+    ];
+    for stop in stops {
+        let (mut world, mut key) = world_with_personal_key();
+        stop(&mut world, &key);
+        for team in ["web", "", "data"] {
+            move_to_team(&mut world, &mut key, team);
+            assert_eq!(world.call_as(&key).verdict, Verdict::Deny, "team {team:?}");
+        }
+    }
+}
+
+#[test]
+fn personal_run_can_be_halted_with_or_without_its_team() {
+    for owner in ["user/ada", "team/data/user/ada"] {
+        let (mut world, key) = world_with_personal_key();
+        let scope = format!("org/acme/{owner}/agent/bot-1/run/run");
+        world.accepts(halt(caller(ROOT), scope.parse().unwrap()));
+        assert_eq!(world.call_as(&key).verdict, Verdict::Deny, "{owner}");
+    }
+}
+
+#[test]
+fn halt_that_names_an_earlier_team_still_stops_the_run() {
+    for has_session in [true, false] {
+        let (mut world, mut key) = world_with_personal_key();
+        if has_session {
+            world.call_as(&key);
+        }
+        let scope = "org/acme/team/data/user/ada/agent/bot-1/run/run";
+        world.accepts(halt(caller(ROOT), scope.parse().unwrap()));
+        for team in ["web", "search"] {
+            move_to_team(&mut world, &mut key, team);
+            world.refuses(open_run(&key), scope);
+        }
+    }
+}
+
+#[test]
+fn personal_key_and_credential_without_a_team_cannot_take_each_others_session() {
+    for is_personal_first in [true, false] {
+        let (mut world, key) = world_with_personal_key();
+        let mut other = Principal {
+            credential: None,
+            ..key.clone()
+        };
+        other.attribution.as_mut().unwrap().team = None;
+        let [first, second] = if is_personal_first {
+            [key, other]
+        } else {
+            [other, key]
+        };
+        world.accepts(open_run(&first));
+        world.refuses(open_run(&second), "permission denied");
+    }
+}
+
+#[test]
+fn sidecar_of_a_team_cannot_take_over_a_personal_run() {
+    for team in ["data", "web"] {
+        let (mut world, key) = world_with_personal_key();
+        world.call_as(&key);
+        let Command::Register(mut register) = open_run(&key) else {
+            unreachable!()
+        };
+        register.attribution.as_mut().unwrap().team = AttributeValue::parse(team).ok();
+        register.by = Principal {
+            name: "org/acme/sidecar/gateway".into(),
+            credential: None,
+            attribution: register.attribution.clone(),
+            ..key
+        };
+        register.by.attribution.as_mut().unwrap().user = None;
+        let reply = world.apply(Command::Register(register.clone()));
+        assert!(matches!(reply, Reply::Registered(own) if own.session != world.session));
+        (register.session_key, register.resume) = (None, Some(world.session.clone()));
+        assert!(matches!(
+            world.apply(Command::Register(register)),
+            Reply::Refused(_)
+        ));
+    }
 }
 
 #[test]
@@ -333,13 +469,7 @@ fn refused_refresh_suspends_the_user() {
 
 #[test]
 fn signing_in_again_resets_no_budget_halt_or_breaker() {
-    let budget = Command::ChangeBudget(ChangeBudget {
-        by: caller(ROOT),
-        target: "org/acme/budget/users".parse().unwrap(),
-        action: BudgetAction::Set(sample_budgets::settings("1/day each=user").into()),
-        request: new_request(),
-        justification: "test".into(),
-    });
+    let budget = set_budget("1/day each=user");
     for stop in [Some(budget), Some(halt_ada(caller(ROOT))), None] {
         let mut world = World::with_issuer(&issuer(&[]));
         let login = world.login("1", "ada", &[]);

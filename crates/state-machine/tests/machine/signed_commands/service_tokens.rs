@@ -78,24 +78,27 @@ fn token_needs_its_own_exemption_and_stays_within_its_limits() {
 }
 
 #[test]
-fn restore_keeps_only_valid_tokens_that_are_limited_to_halts() {
+fn restore_revokes_every_token() {
     let authority = Authority::new();
     let mut world = World::initialized(&authority, None);
     issue(&mut world, &authority, "billing", TokenAccess::Standard);
     issue(&mut world, &authority, "pager", TokenAccess::HaltsOnly);
     let leaked = issue(&mut world, &authority, "leaked", TokenAccess::HaltsOnly);
+    let backup = world.rows.clone();
     world.send(Command::RevokeToken(RevokeToken {
         by: principal(ROOT),
         id: leaked.credential.unwrap(),
         reason: "test".to_owned(),
         request: request("revoke", ""),
     }));
+    world.rows = backup;
     let chain = restore_helpers::restore(&mut world.rows, Timestamp::from_nanos(world.now), 200).unwrap();
     assert_eq!(
         ["billing", "pager", "leaked"].map(|name| find(&world, name).is_some()),
-        [false, true, false]
+        [false; 3]
     );
-    assert!(chain.iter().any(|entry| entry.kind == Kind::TokenRevoked));
+    let revocations = chain.iter().filter(|entry| entry.kind == Kind::TokenRevoked);
+    assert_eq!(revocations.count(), 3);
     assert_eq!(
         haltgate_state_machine::invariants::violations(&world.rows),
         [""; 0]
