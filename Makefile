@@ -21,6 +21,7 @@ SUITES := scripts/run-suites
 # An example activates the features of the dev-dependencies, so the tests can reuse this build.
 BUILD := $(CARGO) build --locked --workspace --bin haltgate --example embedded
 export NEXT_FEATURES := haltgate-state-machine/next-version,haltgate-store/fault-injection
+PREFIX := $(HOME)/.local
 PROTO_BASELINE := baseline.binpb
 
 .PHONY: help
@@ -42,12 +43,19 @@ build: setup-build ## Build the haltgate binary for development.
 	@$(STEP) build $(BUILD)
 
 .PHONY: release
-release: setup-compiler ## Build fully optimized binaries, with RocksDB compiled from source.
-	@HALTGATE_ROCKSDB=source $(STEP) release \
+release: setup-release ## Build fully optimized binaries, with RocksDB compiled from source.
+	@HALTGATE_ROCKSDB=source HALTGATE_TOOLCHAIN=release $(STEP) release \
 	  $(CARGO) build --locked --release --package haltgate --package haltgate-bench
 
+.PHONY: install
+install: release ## Install the optimized binary in ~/.local/bin, or in PREFIX/bin.
+	@scripts/release/install-files $(CARGO_TARGET_DIR)/release/haltgate $(PREFIX)
+	@echo 'Installed $(PREFIX)/bin/haltgate'
+	@[ "$$(command -v haltgate)" -ef $(PREFIX)/bin/haltgate ] \
+	  || echo 'To use it, run this and add it to your shell profile: export PATH=$(PREFIX)/bin:"$$PATH"'
+
 .PHONY: dist
-dist: setup-dist release ## Build the archive, .deb, wheels, chart and image in dist/.
+dist: setup-dist release ## Build the archive, .deb, wheels, npm packages, chart and image in dist/.
 	@scripts/release/build-packages
 
 .PHONY: docs
@@ -58,6 +66,7 @@ docs: setup-docs ## Build the documentation site in target/book.
 screenshots: build setup-screenshots ## Update docs/images; with ALL=DIR, capture every console page there.
 	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/debug/haltgate \
 	  uv run --quiet --script scripts/generate/screenshots $(if $(ALL),--all $(ALL))
+	@$(if $(ALL),,HALTGATE_BIN=$(CARGO_TARGET_DIR)/debug/haltgate scripts/generate/readme-picture)
 
 ##@ Check (tests/suites.toml defines the suites; SUITE=list lists them)
 

@@ -17,7 +17,7 @@
 name: haltgate
 
 x-node: &node
-  image: haltgate:0.1.0
+  image: haltgate:1.0.0-rc.1
   read_only: true
   cap_drop: [ALL]
   restart: unless-stopped

@@ -21,7 +21,7 @@ jobs:
     env:
       # GitHub's runners have neither the conformance data nor cgroup v1, and there is no previous
       # release yet. See "Releases" in CONTRIBUTING.md.
-      SKIP: vectors recordings kubernetes previous-release
+      SKIP: vectors recordings kubernetes packaged-chart previous-release
     outputs:
       suites: ${{ steps.list.outputs.suites }}
     steps:

@@ -1,4 +1,4 @@
-# Builds the packages for a tag such as v0.1.0 and attaches them to a draft release. A manual run
+# Builds the packages for a tag such as v1.0.0-rc.1 and attaches them to a draft release. A manual run
 # builds the packages without creating a release. See "Releases" in CONTRIBUTING.md.
 name: Release
 
@@ -40,7 +40,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
     container:
-      # The packages require the glibc version of this image. Buildah needs the privileges.
+      # Buildah needs the privileges.
       image: rust:1-bookworm
       options: --init --privileged
     env:
@@ -51,7 +51,7 @@ jobs:
           persist-credentials: false
       - name: Trust the checkout, which belongs to the runner's user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Install micromamba, which provides Syft
+      - name: Install micromamba, which provides a compiler for an older glibc
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -117,4 +117,6 @@ jobs:
           GH_REPO: ${{ github.repository }}
         run: |
           (cd assets && sha256sum -- *) > SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes SHA256SUMS assets/*
+          options=(--draft --verify-tag --generate-notes)
+          [[ $GITHUB_REF_NAME != *-* ]] || options+=(--prerelease)
+          gh release create "$GITHUB_REF_NAME" "${options[@]}" SHA256SUMS assets/*

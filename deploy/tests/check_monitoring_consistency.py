@@ -18,7 +18,7 @@ sys.path.insert(0, str(ROOT / "deploy/grafana"))
 import generate_dashboards as dashboards  # noqa: E402
 
 METRICS = (ROOT / "docs/reference/metrics.md").read_text()
-PROXY_METRICS = "".join((ROOT / page).read_text() for page in ("docs/reference/proxy.md", "docs/integrations/mcp.md"))
+PROXY_METRICS = "".join((ROOT / page).read_text() for page in ("docs/reference/proxy.md", "docs/reference/mcp.md"))
 RUNBOOK_URL_PREFIX = "{{ $externalURL }}/user/runbooks/"
 RUNBOOKS = ROOT / "docs/runbooks"
 RUNBOOK_SECTIONS = ["Symptoms", "Impact", "Diagnosis", "Remedy", "Verification"]

@@ -3,6 +3,7 @@
 It marks the wheel as platform-specific and adds the files under share/, such as the manual pages.
 """
 
+import os
 import platform
 from pathlib import Path
 
@@ -11,8 +12,8 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 class Hook(BuildHookInterface):
     def initialize(self, version, build_data):
-        # The binary requires the glibc version of the build machine or a newer one.
-        libc = platform.libc_ver()[1].replace(".", "_")
+        # scripts/release/build-packages reads this version from the binary.
+        libc = os.environ["GLIBC"].replace(".", "_")
         build_data.update({"pure_python": False, "tag": f"py3-none-manylinux_{libc}_{platform.machine()}"})
         # List each file, because hatchling skips directories that contain no Python package.
         shared = Path(self.root, "share")

@@ -1,7 +1,7 @@
 """Halts an agent whose spending rises far above its own average.
 
 Set HALTGATE_URL, HALTGATE_CA and HALTGATE_DETECTOR_TOKEN as described in
-docs/how-to/stop-agents-with-a-detector.md.
+docs/how-to/use-the-kill-switch.md.
 """
 
 import json

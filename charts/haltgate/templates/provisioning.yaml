@@ -1,4 +1,7 @@
 {{- if .Values.provisioning }}
+{{- if contains "\"suspended\":false" (toJson .Values.provisioning) }}
+{{- fail "provisioning: with `suspended: false`, every upgrade would undo a manual suspension; remove the key, and end a suspension with `haltgate kill release`" }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -17,7 +17,7 @@ from support.paths import ROOT
 from support.polling import until
 from support.proxy_process import upstream_settings
 
-CHART = ROOT / "charts/haltgate"
+CHART = ROOT / os.environ.get("KUBE_CHART", "charts/haltgate")
 # The number of seconds after which a test stops waiting for a condition.
 TIMEOUT = 300
 # The address at which pods reach the servers that a test starts, in an IPv4 cluster.

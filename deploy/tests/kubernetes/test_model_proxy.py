@@ -105,7 +105,8 @@ def test_subchart_uses_secrets_of_the_same_release(release):
     url = "http://127.0.0.1:1"
     upstreams = upstream_settings("openai", url=url, api_key_env="KEY") + upstream_settings("anthropic", url=url, api_key_file="KEY")
     values = {"enabled": True, **sources, "config": NODE_CONFIG, "proxy": {"enabled": True, **sources, "config": upstreams}}
-    dependency = {"name": "haltgate", "version": "*", "condition": "haltgate.enabled"}
+    # Unlike "*", this range includes release candidates.
+    dependency = {"name": "haltgate", "version": ">=0.0.0-0", "condition": "haltgate.enabled"}
     for name, content in {
         "Chart.yaml": {"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": [dependency]},
         "values.yaml": {"haltgate": values},

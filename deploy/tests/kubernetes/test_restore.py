@@ -51,7 +51,7 @@ def test_backup_on_a_volume_can_be_checked_and_restored(release):
     release.admin("budget set total 1 --org globex")
     release.admin("kill engage org/globex --reason runaway")
     release.follow("docs/runbooks/backup.md", "On Kubernetes")
-    assert "verified from entry 1" in release.follow("docs/operations/kubernetes.md", "Check a backup")
+    assert "verified from entry 1" in release.follow("docs/runbooks/backup.md", "Check a backup")
     address = release.get("pod/haltgate-1")["status"]["podIP"]
     assert "\nhaltgate_audit_archive_failing 0" in release.run(f"curl -fsS http://{address}:9091/metrics")
     lose_all_volumes(release)
@@ -72,7 +72,7 @@ def test_running_cluster_replaces_a_lost_ca(release):
     release.helm()
     cluster_id = release.secret("haltgate-ca")["cluster-id"]
     release.run("kubectl delete secret haltgate-ca")
-    release.follow("docs/operations/kubernetes.md", "Replace the CA")
+    release.follow("docs/runbooks/replace-ca.md", "On Kubernetes")
     assert release.ca_file().read_text() == (release.directory / "new/ca.crt").read_text()
     assert release.secret("haltgate-ca")["cluster-id"] == cluster_id
     assert "ALLOW" in release.admin(f"call search --cost 0.01 --api-key {release.issue_key()}")

@@ -65,6 +65,8 @@ def guard_decorator(
                 invocation = _Invocation(signature, args, kwargs, estimate)
             called = invocation.tool or name or ""
             price = estimate(*args, **kwargs) if callable(estimate) else estimate
+            if price is None and callable(estimate):
+                raise TypeError(f'the estimate of {called} is None; return "0" for a free call')
             if isinstance(price, Mapping):
                 price = price.get(called)
             fields = call_fields(called, None, False, None, None, None)

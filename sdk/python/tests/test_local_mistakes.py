@@ -204,3 +204,4 @@ def test_console_link_is_replaced_while_the_call_waits(
             assert not payment.done()
         node.command("approvals", "approve", pending[0]["approval"])
         assert payment.result() == "ran"
+    assert "open https://" in caplog.text

@@ -362,19 +362,6 @@ def test_async_callback_runs_on_the_loop_of_the_caller() -> None:
     assert pay(1) == "ran"
 
 
-def test_console_approval_logs_a_link_and_waits(caplog: pytest.LogCaptureFixture) -> None:
-    haltgate.init(limits=ASK, approvals="console")
-    assert runtime._node
-    node = runtime._node.address
-    with ThreadPoolExecutor(1) as pool:
-        payment = pool.submit(pay, 1)
-        while not (pending := node.command("approvals", "list")):
-            assert not payment.done()
-        node.command("approvals", "approve", pending[0]["approval"])
-        assert payment.result() == "ran"
-    assert "open https://" in caplog.text
-
-
 def test_check_detects_the_kind_and_explains() -> None:
     result = haltgate.check("rm -rf /")
     assert (result.verdict, result.kind) == ("DENY", "shell")

@@ -24,8 +24,8 @@ INTRODUCTION = """\
 # Python SDK reference
 
 This page describes the public API of the `haltgate` package, which requires Python 3.10 or later.
-To get started, see the [quick start](../quick-start.md). For agent frameworks, see
-[Integration coverage](../integrations/coverage.md).
+To get started, see [Use the SDK](../how-to/use-the-sdk.md). For agent frameworks, see
+[Guard an agent framework](../integrations/frameworks.md).
 
 An agent opens a [session](../concepts/verdicts-and-sessions.md#sessions) for each run. Before each
 tool call, it asks the Haltgate cluster for a
@@ -35,10 +35,10 @@ uses the following terms:
 
 - A [guard](../concepts/guards.md) is the set of limits and policy rules that the cluster applies.
   The functions named `guard` on this page do not define one. They make a tool request a verdict.
-- A [halt](../concepts/kill-switch.md) is an engaged kill switch, which stops agents.
+- A [halt](../how-to/use-the-kill-switch.md) is an engaged kill switch, which stops agents.
 - A [budget](../concepts/budgets.md) limits cost, tokens or calls per calendar period.
 - A [label](../concepts/guards.md#labels) records that a session has read a kind of data.
-- A *successor* is the replacement call that an [approver](../concepts/approvals.md) creates by
+- A *successor* is the replacement call that an [approver](../how-to/require-approval.md) creates by
   editing the parameters of a call."""
 
 # Each section has a title, the module from which users import its names, and its source file.

@@ -29,7 +29,7 @@ export interface GuardOptions<A extends unknown[] = never[]> extends Omit<
   "id" | "estimate" | "proposal" | "signal" | "convertEdit"
 > {
   /** The expected cost, or a function that computes it from the arguments. */
-  estimate?: Money | ((...args: A) => Money | undefined) | undefined;
+  estimate?: Money | ((...args: A) => Money) | undefined;
   /** The justification of each call, or a synchronous function of the arguments that returns it. */
   proposal?: Proposal | ((...args: A) => Proposal | undefined) | undefined;
   /**
@@ -68,7 +68,12 @@ export function guardFunction<This, A extends unknown[], R>(
   if (names?.some((name, index) => name !== null && names.indexOf(name) !== index)) {
     throw new TypeError(`the names of the arguments of ${tool} must be different`);
   }
-  const price = (args: A) => (typeof estimate === "function" ? estimate(...args) : estimate);
+  const price = (args: A) => {
+    if (typeof estimate !== "function") return estimate;
+    const amount = estimate(...args);
+    if (amount != null) return amount;
+    throw new TypeError(`the estimate of ${tool} is ${amount}; return "0" for a free call`);
+  };
   let hasWarned = false;
   guardedTools.exist = true;
 

@@ -1,4 +1,4 @@
-/** The tags of sessions and of model requests. See docs/how-to/attribute-calls.md. */
+/** The tags of sessions and of model requests. See docs/how-to/report-usage.md. */
 
 import { createHash } from "node:crypto";
 

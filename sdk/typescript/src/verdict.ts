@@ -117,7 +117,7 @@ export function parseVerdict(body: JsonObject, requestId: string): Verdict {
   return {
     allowed: verdict === "ALLOW" && !replayed,
     verdict,
-    reason: text(body, "reason"),
+    reason: reasonOf(body),
     reasonClass: optional(body, "reason_class", text) ?? "refused",
     message: text(body, "message"),
     modelMessage: optional(body, "model_message", text) ?? "",
@@ -155,6 +155,17 @@ export function parseVerdict(body: JsonObject, requestId: string): Verdict {
       resetsAt: optional(balance, "resets_at", text),
     },
   };
+}
+
+const MAX_REASON_LENGTH = 200;
+
+/** Returns a reason that is safe to log. Throws if an ALLOW has none. */
+function reasonOf({ verdict, reason }: JsonObject): string {
+  if (typeof reason === "string" && reason.trim() && !/\p{Cc}/u.test(reason)) {
+    return [...reason].slice(0, MAX_REASON_LENGTH).join("");
+  }
+  if (verdict === "ALLOW") throw malformed("reason");
+  return "malformed_decision:unspecified_reason";
 }
 
 /** Returns a field of a response, and throws unless it is a string. */

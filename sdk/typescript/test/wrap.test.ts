@@ -375,10 +375,7 @@ describe("a wrapped client", () => {
   });
 
   test("runs the examples of the guide", async () => {
-    const guide = new URL(
-      "../../../docs/how-to/meter-model-calls-in-typescript.md",
-      import.meta.url,
-    );
+    const guide = new URL("../../../docs/how-to/meter-model-calls.md", import.meta.url);
     const env = {
       HALTGATE_URL: `unix://${fixture.cluster.socket}`,
       HALTGATE_API_KEY: fixture.cluster.apiKey,

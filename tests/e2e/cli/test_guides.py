@@ -1,4 +1,4 @@
-"""Follows the quick start and the other guides from top to bottom, as a reader would.
+"""Follows the tutorials and the other guides from top to bottom, as a reader would.
 
 Each page runs in its own shell and directory. Unless the page starts its own nodes, the shell has
 the credentials of a new `haltgate dev` node. The code blocks are interpreted as follows:
@@ -36,8 +36,7 @@ pytestmark = pytest.mark.starts_first
 PAGES = [
     page
     for pattern in (
-        "README.md",
-        "docs/quick-start.md",
+        "docs/tutorials/*.md",
         "docs/cookbook.md",
         "docs/how-to/*.md",
         "docs/auditing/*.md",
@@ -47,6 +46,9 @@ PAGES = [
     if "```console" in page.read_text()
 ]
 UPDATE = bool(os.environ.get("UPDATE_DOCS"))
+# scripts/test/packages sets this in a disposable container. The `sh` blocks then install Haltgate,
+# and all commands run unchanged in the user's home directory.
+FROM_PACKAGES = bool(os.environ.get("GUIDES_FROM_PACKAGES"))
 TIMEOUT_SECONDS = 60
 # The pages show this path instead of the test's temporary directory.
 SHOWN_DIRECTORY = "/home/user"
@@ -71,7 +73,7 @@ DISCOVERY_NOTE = re.compile(r"^note: using the development node in .*\n", re.MUL
 FREE_PORTS = """
 case "$1 $2 $3" in
   "dev "*) set -- "$@" --base-port 0 ;;
-  "audit witness serve") set -- "$@" --listen 127.0.0.1:0 ;;
+  "proxy "* | "audit witness serve") set -- "$@" --listen 127.0.0.1:0 ;;
 esac
 """
 # The default limit on the age of a verdict is too short for slow CI machines.
@@ -87,7 +89,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_page_shows_the_real_output(page: Path, shell: Shell) -> None:
     text = page.read_text()
-    if not re.search(r"^\$ haltgate dev", text, re.MULTILINE):
+    if not re.search(r"^\$ haltgate (dev|local-node)", text, re.MULTILINE):
         shell.start("haltgate dev", "...\nHaltgate is running\n...\n")
         shell.run(". haltgate-dev/agent-env", "")
         # The node registers its signing key in the background, which affects sequence numbers.
@@ -96,7 +98,10 @@ def test_page_shows_the_real_output(page: Path, shell: Shell) -> None:
     def run_block(block: re.Match[str]) -> str:
         kind, body = block.groups()
         if name := re.match(r"# ([\w-]+\.\w+)\n", body):
-            (shell.directory / name[1]).write_text(body)
+            (shell.directory / name[1]).write_text(shell.with_real_ids(body))
+        elif kind == "sh" and FROM_PACKAGES:
+            for command in body.splitlines():
+                shell.run(command, "...\n")
         elif kind == "text background":
             body = shell.wait_for_output(body)
         elif kind.startswith("console"):
@@ -125,12 +130,25 @@ class Shell:
 
     def __init__(self, scratch: Path) -> None:
         self.scratch = scratch
-        self.directory = scratch / "home"
-        self.directory.mkdir()
+        self.directory = Path.home() if FROM_PACKAGES else scratch / "home"
+        self.directory.mkdir(exist_ok=True)
         # Maps each ID on the page to the ID that this run produced.
         self.ids: dict[str, str] = {}
         self.jobs = 0
         self.job_is_starting = False
+        self.process = subprocess.Popen(
+            ["bash"],
+            cwd=self.directory,
+            env=None if FROM_PACKAGES else self.prepare_environment(scratch),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
+
+    @staticmethod
+    def prepare_environment(scratch: Path) -> dict[str, str]:
+        """Returns variables that select the binary under test, the SDK's source and free ports."""
         (scratch / "launcher.py").write_text(PYTHON_LAUNCHER)
         for name, script in {
             "haltgate": f'{"" if UPDATE else FREE_PORTS}exec "{BINARY}" "$@"',
@@ -138,19 +156,13 @@ class Shell:
         }.items():
             (scratch / name).write_text(f"#!/bin/sh\n{script}\n")
             (scratch / name).chmod(0o755)
-        self.process = subprocess.Popen(
-            ["bash"],
-            cwd=self.directory,
-            env={
-                "PATH": f"{scratch}:{os.environ['PATH']}",
-                "PYTHONPATH": str(ROOT / "sdk/python"),
-                "XDG_STATE_HOME": str(scratch / "state"),
-            },
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            start_new_session=True,
-        )
+        return {
+            "PATH": f"{scratch}:{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT / "sdk/python"),
+            # A server that a page defines listens on this port, and 0 selects a free one.
+            "PORT": "8099" if UPDATE else "0",
+            "XDG_STATE_HOME": str(scratch / "state"),
+        }
 
     def run(self, command: str, expected: str) -> str:
         """Runs a command, and checks its exit status and output."""

@@ -27,7 +27,7 @@ from e2e.coding_agents.claude_harness import ClaudeCode
 
 pytestmark = pytest.mark.suite("frameworks", environment="claude")
 
-PAGE = ROOT / "docs/integrations/claude-code.md"
+PAGE = ROOT / "docs/reference/hooks.md"
 RULES = """
 rules = [
   { id = "denied", effect = "deny", tools = ["Bash"], when = [{ path = ["command"], op = "matches", values = ["*denied*"] }] },
@@ -169,7 +169,7 @@ def test_only_an_allow_runs_the_tool(
     state: tuple[str, ClusterState], claude: ClaudeCode, kind: str, fail_closed: bool, allowed: bool
 ) -> None:
     name, cluster = state
-    # docs/integrations/claude-code.md documents this exception: an HTTP hook without `onFailure`
+    # docs/reference/hooks.md documents this exception: an HTTP hook without `onFailure`
     # fails open if the node does not respond.
     fails_open = kind == "http" and not fail_closed and not cluster.responds
     expected = allowed and (name == "ALLOW" or fails_open)

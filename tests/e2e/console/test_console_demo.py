@@ -1,4 +1,4 @@
-"""Tests that `haltgate demo --console` has the history that docs/tour.md describes."""
+"""Tests the history that `haltgate demo --console` simulates (docs/how-to/use-the-console.md)."""
 
 from __future__ import annotations
 

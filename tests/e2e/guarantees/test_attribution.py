@@ -1,4 +1,4 @@
-"""Tests teams, users and tags against one real node (docs/how-to/attribute-calls.md)."""
+"""Tests teams, users and tags against one real node (docs/how-to/report-usage.md)."""
 
 from __future__ import annotations
 

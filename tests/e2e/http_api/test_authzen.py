@@ -172,8 +172,8 @@ def test_invalid_evaluation_does_not_affect_the_rest_of_a_batch(dev_node: DevNod
 
 def test_documented_curl_example_is_allowed(dev_node: DevNode) -> None:
     (curl,) = re.findall(
-        r"```sh\n(.*?)```",
-        (ROOT / "docs/integrations/authzen.md").read_text(),
+        r"```sh\n(curl.*?)```",
+        (ROOT / "docs/integrations/gateways.md").read_text(),
         re.DOTALL,
     )
     pasted, key = (

@@ -30,7 +30,7 @@ from support.polling import until
 pytestmark = pytest.mark.suite("frameworks", environment="litellm")
 
 LITELLM = Path(sys.executable).with_name("litellm")
-PAGE = ROOT / "docs/integrations/litellm.md"
+PAGE = ROOT / "docs/integrations/gateways.md"
 
 RULES = """
 sessions.shared_session = true

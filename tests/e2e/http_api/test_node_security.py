@@ -10,6 +10,7 @@ import secrets
 import socket
 import ssl
 import subprocess
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -61,12 +62,12 @@ def logged_node(tmp_path: Path) -> Iterator[dict[str, str]]:
 def test_keys_and_text_parameters_are_not_stored_logged_or_exported(
     logged_node: dict[str, str], tmp_path: Path
 ) -> None:
-    tool, parameter = secrets.token_hex(16), secrets.token_hex(16)
+    tool, parameter, password = (secrets.token_hex(16) for _ in range(3))
     url, api_key = f"https://{logged_node['https']}", logged_node["key"]
     with (
         Haltgate(url, api_key=api_key, ca=logged_node["ca"], timeout=20) as client,
         client.session() as session,
-        session.call(tool, {"password": parameter}),
+        session.call(tool, {"password": password, "query": parameter}),
     ):
         pass
 
@@ -74,9 +75,27 @@ def test_keys_and_text_parameters_are_not_stored_logged_or_exported(
         script = f'. ./env; "$0" {arguments}'
         return subprocess.check_output(["sh", "-c", script, BINARY], cwd=tmp_path)
 
+    def error(path: str, key: str, body: str, status: int) -> bytes:
+        headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
+        request = urllib.request.Request(url + path, body.encode(), headers)
+        context = ssl.create_default_context(cafile=logged_node["ca"])
+        with pytest.raises(urllib.error.HTTPError) as raised:
+            urllib.request.urlopen(request, context=context, timeout=20)
+        with raised.value as response:
+            assert response.code == status
+            return response.read()
+
+    call = json.dumps({"session_key": "run", "tool": tool, "params": {"query": parameter}})
+    places = {
+        "error for malformed JSON": error("/v1/calls", api_key, call[:-1], 400),
+        "error for a wrong key": error("/v1/calls", api_key + "a", call, 401),
+        "error of the admin API": error("/v1/admin/halts/list", api_key, "{}", 401),
+    }
+    cli("cluster backup backup")
+    cli("audit export --to export.jsonl")
     signing_key = tmp_path / "data-1/audit.key"
-    places = {}
-    for path in set((tmp_path / "data-1").rglob("*")) - {signing_key}:
+    patterns = "data-1/**/*", "backup/**/*", "export.jsonl"
+    for path in {path for pattern in patterns for path in tmp_path.glob(pattern)} - {signing_key}:
         # The node is running, so a temporary file can disappear before it is read.
         with contextlib.suppress(FileNotFoundError):
             if path.is_file():
@@ -93,11 +112,14 @@ def test_keys_and_text_parameters_are_not_stored_logged_or_exported(
     # The tool name is stored, so finding it shows that the search covers the call's records.
     found = find(tool.encode())
     assert "audit log" in found and any("/log/" in name for name in found), found
+    assert {".state", ".jsonl"} <= {Path(name).suffix for name in found}, found
     assert b"DEBUG" in places["process log"]
+    # A development node records the arguments of every call, without their secrets.
+    assert {Path(name).parent.name for name in find(parameter.encode())} <= {"arguments"}
     seed = signing_key.read_text().strip()
     pem_lines = (tmp_path / "node-1.key").read_text().splitlines()[1:-1]
     for name, value in {
-        "parameter": parameter.encode(),
+        "password": password.encode(),
         "API key": api_key.split("_", 2)[2].encode(),
         "signing key in hexadecimal": seed.encode(),
         "signing key": bytes.fromhex(seed),

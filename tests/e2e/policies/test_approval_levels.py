@@ -126,6 +126,22 @@ def test_example_reaches_level_3_and_redeems_its_ticket_once() -> None:
     ]
 
 
+def test_risk_preset_counts_the_parts_of_a_proposal_whatever_they_say(cluster: Cluster) -> None:
+    tool = '{ tool = "wipe", blast_radius = "significant", irreversible = true }'
+    session = cluster.session(f'extends = ["risk"]\ntools = [{tool}]')
+    evidence = [finish(session, "scan"), finish(session, "read")]
+
+    def points(proposal: Proposal) -> int:
+        verdict = session.ask("wipe", {"disk": uuid.uuid4().hex}, proposal=proposal)
+        assert verdict.approval, verdict
+        return int(cluster.cli(ADA, f"approvals show {verdict.approval.id}")["points"])
+
+    complete = points(Proposal("x" * 20, evidence, ["x"]))
+    assert points(Proposal("x" * 19, evidence, ["x"])) == complete + 15
+    assert points(Proposal("x" * 20, evidence[:1], ["x"])) == complete + 20
+    assert points(Proposal("x" * 20, evidence)) == complete + 6
+
+
 def test_two_certificates_of_one_user_count_once(cluster: Cluster) -> None:
     session = cluster.session()
     pending = session.ask("deploy", {}, id="a")
@@ -342,6 +358,17 @@ def test_approval_ticket_and_receipt_are_bound_to_the_proposal(cluster: Cluster)
     for text in "opened_at", "waited_ms", "1 of approver/*", f"Proposal: {ticket[-96:-64].hex()}":
         assert text in receipt
     assert "confidential" not in "".join(entries)
+
+
+def test_purpose_is_recorded_and_erased_with_the_arguments(cluster: Cluster) -> None:
+    proposal = Proposal("Reconnect to postgres://app:hunter2hunter2@db/orders")
+    pending = cluster.session().ask("restart", {}, proposal=proposal)
+    cluster.decide(ADA, "approve", pending, node=1)
+    show = f"session arguments show {pending.session}"
+    (record,) = cluster.cli(ADMIN, show, node=2)
+    assert record["purpose"] == "Reconnect to postgres://app:[redacted]@db/orders"
+    cluster.cli(ADMIN, f"session arguments erase session/{pending.session} --reason test")
+    assert cluster.cli(ADMIN, show) == []
 
 
 def test_invalid_proposal_is_rejected_with_the_name_of_its_field(cluster: Cluster) -> None:

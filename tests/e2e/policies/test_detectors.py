@@ -1,4 +1,4 @@
-"""Tests detectors on three real nodes (docs/how-to/stop-agents-with-a-detector.md)."""
+"""Tests detectors on three real nodes (docs/how-to/use-the-kill-switch.md)."""
 
 from __future__ import annotations
 

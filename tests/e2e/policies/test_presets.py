@@ -292,6 +292,11 @@ def test_unresolved_code_gains_no_trust_from_a_file(tmp_path: Path) -> None:
     assert set(verdicts(tmp_path, "team", ordinary)) == {ALLOW}
 
 
+def test_preset_decides_about_an_unknown_command(tmp_path: Path) -> None:
+    for preset, expected in {"solo": ALLOW, "team": HITL, "repo": DENY}.items():
+        assert verdicts(tmp_path, preset, commands("frobnicate")) == [expected], preset
+
+
 def test_ordinary_calls_are_allowed(tmp_path: Path) -> None:
     for preset, calls in [("team", commands(ORDINARY)), ("solo", ORDINARY_TOOLS)]:
         results = zip(calls, verdicts(tmp_path, preset, calls), strict=True)

@@ -31,11 +31,6 @@ def cluster(issuer: MockIssuer) -> Iterator[IssuerCluster]:
         yield cluster
 
 
-def exchange(cluster: IssuerCluster, token: str) -> HttpResponse:
-    grant = "urn:ietf:params:oauth:grant-type:jwt-bearer"
-    return cluster.request(TOKEN_PATH, {"grant_type": grant, "assertion": token})
-
-
 def refresh(cluster: IssuerCluster, previous: Any) -> HttpResponse:
     fields = {"grant_type": "refresh_token", "refresh_token": previous["refresh_token"]}
     return cluster.request(TOKEN_PATH, fields)
@@ -43,7 +38,6 @@ def refresh(cluster: IssuerCluster, previous: Any) -> HttpResponse:
 
 def test_bad_token_gets_401_and_creates_nothing(issuer: MockIssuer, cluster: IssuerCluster) -> None:
     mint, good = issuer.pod_token, issuer.pod_token()
-    assert exchange(cluster, good).body["access_token"] == good
     forged = mint("search").rpartition(".")[0] + "." + good.rpartition(".")[2]
     cases = [
         (mint(iss=f"{issuer.url}/"), "issuer is not trusted"),
@@ -62,17 +56,15 @@ def test_bad_token_gets_401_and_creates_nothing(issuer: MockIssuer, cluster: Iss
         (mint(exp=None), "malformed"),
         (mint(exp=1e300), "malformed"),
         (mint(sub=None), "malformed"),
-        (f"{good}.x", "malformed"),
+        ("eyJ!.!.!", "malformed"),
         (mint("unlisted"), "which is not permitted"),
         (issuer.token(), "did not send the claim"),
     ]
     before = cluster.call(good).body["audit_sequence"]
     for token, reason in cases:
-        for response in [cluster.call(token, session_key="new"), exchange(cluster, token)]:
-            assert response.status == 401 and reason in json.dumps(response.body), (
-                reason,
-                response,
-            )
+        response = cluster.call(token, session_key="new")
+        assert response.status == 401 and reason in json.dumps(response.body), (reason, response)
+    assert cluster.call(f"{good}.x", session_key="new").status == 401
     assert int(cluster.call(good).body["audit_sequence"]) == int(before) + 1
     until(lambda: all(reason in cluster.log.read_text() for _, reason in cases))
     parts = {part for token, _ in cases for part in token.split(".") if len(part) > 1}
@@ -82,15 +74,19 @@ def test_bad_token_gets_401_and_creates_nothing(issuer: MockIssuer, cluster: Iss
 def test_cached_token_expires_and_follows_its_issuer(
     issuer: MockIssuer, cluster: IssuerCluster
 ) -> None:
-    short = until(lambda: exchange(cluster, issuer.pod_token(ttl=2)).body.get("access_token"))
-    until(lambda: exchange(cluster, short).status == 401)
+    def accepted_token() -> str:
+        token = issuer.pod_token(ttl=2)
+        return token if cluster.call(token).status == 200 else ""
+
+    short = until(accepted_token)
+    until(lambda: cluster.call(short).status == 401)
     tokens = [issuer.pod_token("payments"), issuer.pod_token("search")]
     assert [cluster.call(token).status for token in tokens] == [200, 200]
     narrower = issuer.workload_settings(require={"kubernetes.io.namespace": ["search"]})
     cluster.set_issuer("pods", narrower)
     assert [cluster.call(token).status for token in tokens] == [401, 200]
     cluster.cli("access", "identity", "revoke", "org/acme/agent/search.bot", "--reason=test")
-    assert cluster.call(tokens[1]).status == exchange(cluster, tokens[1]).status == 401
+    assert cluster.call(tokens[1]).status == 401
 
 
 def test_proxy_can_finish_but_not_start_model_calls_with_an_expired_token(
@@ -124,7 +120,7 @@ def test_worker_outlives_the_token_that_delegated(
     delegated = until(delegate)
     assert delegated
     token, worker = delegated
-    until(lambda: exchange(cluster, token).status == 401)
+    until(lambda: cluster.call(token).status == 401)
     assert cluster.call(worker).status == 200
     cluster.cli("access", "issuer", "delete", "pods")
     assert cluster.call(worker).status == 401
@@ -151,12 +147,12 @@ def test_flood_neither_reaches_the_issuer_nor_throttles_new_tokens(
 ) -> None:
     def send(number: int) -> list[int]:
         options: list[Any] = [{"header": {"kid": str(number)}}, {"iss": "other"}, {}]
-        return [exchange(cluster, issuer.pod_token(**each)).status for each in options]
+        return [cluster.call(issuer.pod_token(**each)).status for each in options]
 
     started = monotonic()
     with ThreadPoolExecutor(8) as pool:
         statuses = set(map(tuple, pool.map(send, range(80))))
-    assert statuses == {(401, 401, 200), (503, 401, 200)}
+    assert statuses == {(401, 401, 200), (429, 401, 200)}
     # Each of the two issuers has a first fetch, and unknown keys add one in 10 seconds.
     assert issuer.requests["/keys"] <= 3 + (monotonic() - started) / 10
 
@@ -178,6 +174,42 @@ def test_refresh_without_the_required_group_ends_the_login(
     login = cluster.sign_in("ada")
     assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 200
     issuer.add_user("ada", groups=None)
+    assert refresh(cluster, login).status == 401
+    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 401
+
+
+def test_refresh_without_an_id_token_suspends_only_for_a_claim_that_was_sent(
+    issuer: MockIssuer, cluster: IssuerCluster
+) -> None:
+    settings = issuer.login_settings(require={"groups": ["admins"]}, allow_everyone=None)
+    cluster.set_issuer("company", settings)
+    issuer.refresh_returns_id_token = False
+    issuer.add_user("ada", groups=["admins"])
+    login = cluster.sign_in("ada")
+    del issuer.users["ada"]["groups"]
+    refused = refresh(cluster, login)
+    assert refused.status == 401
+    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 200
+    issuer.add_user("ada", groups=["guests"])
+    assert refresh(cluster, refused.body).status == 401
+    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 401
+
+
+@pytest.mark.suite("slow-e2e")
+def test_suspension_ignores_the_sign_in_limits_and_outsiders_do_not_use_them(
+    issuer: MockIssuer, cluster: IssuerCluster
+) -> None:
+    settings = issuer.login_settings(require={"groups": ["admins"]}, allow_everyone=None)
+    cluster.set_issuer("company", settings)
+    # These are more attempts than one user's limit permits.
+    assert {cluster.try_sign_in("ada").status for _ in range(140)} == {401}
+    issuer.add_user("ada", groups=["admins"])
+    login = cluster.sign_in("ada")
+    while (response := cluster.try_sign_in("ada")).status == 200:
+        login = response.body
+    assert "of this user" in response.body["error_description"]
+    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 200
+    issuer.add_user("ada", groups=["guests"])
     assert refresh(cluster, login).status == 401
     assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 401
 

@@ -268,6 +268,29 @@ def test_new_personal_key_stays_in_the_halted_session(
     assert chat(proxy, headers(second)) == 402
 
 
+def test_run_follows_its_user_to_a_new_team_and_stays_halted(
+    node: IssuerCluster, proxy: ProxyProcess, tmp_path: Path
+) -> None:
+    user, name = Developer(node, proxy, tmp_path), node.issuer.current_user
+    key = user.cli("access", "api-key", "issue").stdout.strip()
+
+    def call_in(team: str) -> tuple[int, str]:
+        node.issuer.add_user(name, team=team)
+        node.sign_in(name)
+        return chat(proxy, headers(key)), node.call(key, session_key=name).body["verdict"]
+
+    assert call_in("data") == call_in("halted") == (200, "ALLOW")
+    node.cli("kill", "engage", "org/acme/team/halted", "--reason=test")
+    assert call_in("halted") == (402, "DENY")
+    assert call_in("web") == (200, "ALLOW")
+    node.cli("kill", "engage", f"session/{name}", "--reason=test")
+    default_run = f"org/acme/user/{name}/agent/{user.agent}/run/proxy:default"
+    node.cli("kill", "engage", default_run, "--reason=test")
+    assert call_in("search") == (402, "DENY")
+    node.cli("kill", "release", f"session/{name}", "--reason=test")
+    assert call_in("data") == (402, "ALLOW")
+
+
 @pytest.mark.parametrize("base_url", ["$OPENAI_BASE_URL", "https://api.openai.com/v1"])
 def test_run_charges_once_through_the_central_proxy_and_keeps_its_budget(
     node: IssuerCluster, proxy: ProxyProcess, server: ModelServer, tmp_path: Path, base_url: str

@@ -56,6 +56,10 @@ _APPROVAL_POLL_SECONDS = 20
 _MAX_CONCURRENT_REQUESTS = 32
 # A node accepts a report of at most this many unanswered calls with one request.
 _MAX_UNANSWERED_CALLS = 100
+# A control character in a reason could forge a line in the application's log.
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+_MAX_REASON_LENGTH = 200
+_UNSPECIFIED_REASON = "malformed_decision:unspecified_reason"
 _UNDECIDED_STATUSES = ("pending", "deferred", "escalated")
 # This precision fits the largest amount, and does not depend on the application's decimal context.
 _DECIMAL_CONTEXT = Context(prec=30)
@@ -362,9 +366,14 @@ def parse_verdict(body: Any, request_id: str) -> Verdict:
     if body["verdict"] not in ("ALLOW", "DENY", "HITL"):
         raise RetryableError("the response contains an unknown verdict")
     approval, successor = body.get("approval"), body.get("successor")
+    reason = body.get("reason")
+    has_reason = isinstance(reason, str) and reason.strip() and not _CONTROL.search(reason)
+    is_valid_allow = has_reason and isinstance(body["replayed"], bool) and not successor
+    if body["verdict"] == "ALLOW" and not is_valid_allow:
+        raise RetryableError("the response contains a malformed ALLOW")
     return Verdict(
         verdict=body["verdict"],
-        reason=body["reason"],
+        reason=reason[:_MAX_REASON_LENGTH] if has_reason else _UNSPECIFIED_REASON,
         reason_class=body.get("reason_class") or "refused",
         message=body["message"],
         model_message=body.get("model_message") or "",

@@ -1,4 +1,4 @@
-"""Confirms the known gaps that docs/integrations/coverage.md lists for an adapter.
+"""Confirms the known gaps that docs/reference/integrations.md lists for an adapter.
 
 Run `check_known_gaps.py ADAPTER` in the framework's environment. Each check runs a tool without
 Haltgate's permission. If a check fails, the framework may have closed that gap, and the page should

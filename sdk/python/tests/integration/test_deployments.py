@@ -130,7 +130,7 @@ server {
 
 def test_client_of_the_documented_gateway_cannot_forge_its_user(tmp_path: Path) -> None:
     port, config = free_port(), tmp_path / "nginx.conf"
-    guide = (ROOT / "docs/how-to/use-your-gateway.md").read_text()
+    guide = (ROOT / "docs/integrations/gateways.md").read_text().split("## LiteLLM")[0]
 
     def send(token: str, *headers: tuple[str, str]) -> int:
         path, fields = model_request("chat", prompt=os.urandom(8).hex())

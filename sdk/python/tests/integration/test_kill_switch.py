@@ -109,7 +109,7 @@ def test_running_tools_are_canceled_if_possible_and_reported(dev_node: DevNode) 
         # The balance is the spent and the reserved budget. Each call reserves `DEFAULT_HOLD`. The
         # four canceled tools have been reported and charged, and the other one is still running.
         assert dev_node.balance() == (4 * DEFAULT_HOLD, DEFAULT_HOLD)
-        # CrewAI tools run to completion, as docs/integrations/coverage.md states.
+        # CrewAI tools run to completion, as docs/reference/integrations.md states.
         until(lambda: dev_node.balance() == (5 * DEFAULT_HOLD, ZERO), 90)
 
 

@@ -24,7 +24,7 @@ from haltgate._transport.client_logic import Cluster
 
 pytestmark = pytest.mark.suite("python", environment="providers")
 
-GUIDE = ROOT / "docs/how-to/meter-model-calls-in-python.md"
+GUIDE = ROOT / "docs/how-to/meter-model-calls.md"
 MESSAGES: Any = [{"role": "user", "content": "Suggest a name."}]
 # The list prices of this model are 3 USD for a million input tokens and 15 USD for output.
 SONNET: Any = {"model": "claude-sonnet-4-5", "messages": MESSAGES, "max_tokens": 4000}

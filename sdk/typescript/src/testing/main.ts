@@ -15,7 +15,7 @@ Usage: haltgate-conformance ADAPTER [--only CHECK]... [--record FILE]
 
   ADAPTER        One of ${ADAPTERS.join(", ")}
   --only CHECK   Run only this check. Repeat the option, or separate names with commas.
-  --record FILE  If every check runs and none fails, record the versions in this Markdown table.
+  --record FILE  If every check runs and none fails, record the versions in its last table.
 
 The command prints one line for each check, and exits with status 0 if no check failed.
 
@@ -71,7 +71,7 @@ function installedVersion(name: string): string {
 function record(file: string, adapter: string, versions: string): void {
   const start = `| ${adapter} (TypeScript) |`;
   const lines = readFileSync(file, "utf8").trimEnd().split("\n");
-  const rows = lines.splice(lines.findIndex((line) => line.startsWith("|---")) + 1);
+  const rows = lines.splice(lines.map((line) => line.startsWith("|---")).lastIndexOf(true) + 1);
   const row = `${start} ${versions} | real node | ${new Date().toISOString().slice(0, 10)} |`;
   const updated = [...rows.filter((other) => !other.startsWith(start)), row].sort();
   writeFileSync(file, `${[...lines, ...updated].join("\n")}\n`);

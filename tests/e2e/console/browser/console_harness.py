@@ -7,17 +7,14 @@ import os
 import signal
 import ssl
 import subprocess
-import tempfile
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import count
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.request import Request, urlopen
 
 from playwright.sync_api import Page
 from support.cluster import ThreeNodeCluster
-from support.paths import ROOT
 from support.polling import until
 
 if TYPE_CHECKING:
@@ -40,18 +37,6 @@ DESKTOP, PHONE = (1280, 800), (360, 740)
 ALWAYS_REQUIRE_APPROVAL = (
     'approvals.hitl_mode = "always"\napprovals.pause_scope = "call"\nmax_repeat_calls = 0\n'
 )
-BUILD_DIRECTORY = tempfile.TemporaryDirectory()
-
-
-def clock_ahead(seconds: int) -> dict[str, str]:
-    """Returns environment variables that advance a process's wall clock by `seconds`."""
-    source, library = (
-        ROOT / "chaos/src/simulated_hosts/preload.c",
-        Path(BUILD_DIRECTORY.name) / "preload.so",
-    )
-    if not library.exists():
-        subprocess.run(["gcc", "-O2", "-shared", "-fPIC", "-o", library, source], check=True)
-    return {"LD_PRELOAD": str(library), "CHAOS_AHEAD_S": str(seconds)}
 
 
 class Cluster(ThreeNodeCluster):

@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 from playwright.sync_api import Locator, Page, expect
 from support.polling import until
+from support.wall_clock import clock_ahead
 
 from e2e.console.browser.console_harness import (
     ALWAYS_REQUIRE_APPROVAL,
     PHONE,
     Cluster,
     OpenPage,
-    clock_ahead,
 )
 
 pytestmark = pytest.mark.suite("console")

@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 from support.polling import until
+from support.wall_clock import clock_ahead
 
-from e2e.console.browser.console_harness import Cluster, clock_ahead
+from e2e.console.browser.console_harness import Cluster
 
 pytestmark = pytest.mark.suite("console")
 

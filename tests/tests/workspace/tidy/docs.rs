@@ -8,7 +8,8 @@ use super::markdown_helpers::{
     words_after,
 };
 use super::source_file_helpers::{
-    directories, markdown_files, mentions, relative_path, root, rust_files, rust_files_under, strip_comments,
+    directories, files_under, markdown_files, relative_path, root, rust_files, rust_files_under,
+    strip_comments,
 };
 
 /// Checks the code spans that contain a path from the repository root, such as `crates/state-machine`.
@@ -64,37 +65,56 @@ fn every_page_is_in_the_table_of_contents() {
     assert!(missing.is_empty(), "docs/SUMMARY.md does not list {missing:?}");
 }
 
-/// The last cell of each row in section 19 of the specification, and in the tables of the threat
-/// model, lists the tests that check the row.
+/// In a table whose last column is "Tests", each row cites the tests that check it: Rust or Python
+/// functions by name, and other tests by their path.
 #[test]
 fn cited_tests_exist() {
-    let sources: Vec<_> = rust_files()
-        .unwrap()
-        .iter()
-        .map(|file| fs::read_to_string(file).unwrap())
-        .collect();
-    // A property's row starts with its ID. The threat model's rows are added without their header.
-    let mut rows = table_rows(&read(SPEC), "## 19 ");
-    rows.retain(|cells| cells.first().is_some_and(|cell| is_property_id(cell)));
-    let numbers: BTreeSet<_> = rows.iter().filter_map(|cells| cells.first().cloned()).collect();
-    for heading in ["## Stolen credentials", "## Attacks without stolen credentials"] {
-        rows.extend(table_rows(&read("docs/internals/threat-model.md"), heading).split_off(1));
+    let mut files = rust_files().unwrap();
+    for directory in ["tests/e2e", "sdk/python/tests", "deploy/tests"] {
+        let found = files_under(&root().join(directory)).unwrap().into_iter();
+        files.extend(found.filter(|file| file.extension().is_some_and(|extension| extension == "py")));
+    }
+    let mut functions = BTreeSet::new();
+    for file in files {
+        let code = fs::read_to_string(file).unwrap();
+        let definitions = ["fn ", "def "]
+            .into_iter()
+            .flat_map(|keyword| code.split(keyword).skip(1));
+        functions.extend(definitions.filter_map(|rest| Some(rest.split_once('(')?.0.to_owned())));
     }
     let mut problems = Vec::new();
-    for cells in &rows {
-        let (Some(number), Some(test_cell)) = (cells.first(), cells.last()) else {
-            continue;
-        };
-        let tests: Vec<_> = code_spans(test_cell).collect();
-        if tests.is_empty() {
-            problems.push(format!("{number} cites no test"));
-        }
-        for test in tests {
-            if !sources.iter().any(|code| mentions(code, &format!("fn {test}("))) {
-                problems.push(format!("{number} cites the test {test}, which does not exist"));
+    for page in [
+        SPEC,
+        "docs/internals/threat-model.md",
+        "docs/internals/testing.md",
+    ] {
+        let text = read(page);
+        let tables = text.split("| Tests |\n|---").skip(1);
+        let rows = Vec::from_iter(
+            tables.flat_map(|rest| rest.lines().skip(1).take_while(|line| line.starts_with('|'))),
+        );
+        assert!(!rows.is_empty(), "{page} has no table of tests");
+        for row in rows {
+            let tests = Vec::from_iter(code_spans(row.rsplit('|').nth(1).unwrap()));
+            if tests.is_empty() {
+                problems.push(format!("{page} cites no test in the row {row}"));
+            }
+            for test in tests {
+                if !functions.contains(&test) && !root().join(&test).is_file() {
+                    problems.push(format!("{page} cites the test {test}, which does not exist"));
+                }
             }
         }
     }
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
+
+#[test]
+fn cited_properties_exist() {
+    let rows = table_rows(&read(SPEC), "## 19 ");
+    let first_cells = rows.iter().filter_map(|cells| cells.first().cloned());
+    let numbers: BTreeSet<_> = first_cells.filter(|cell| is_property_id(cell)).collect();
+    let mut problems = Vec::new();
     assert!(
         numbers.len() > 10,
         "section 19 of {SPEC} has too few properties: {numbers:?}"

@@ -144,26 +144,18 @@ def run_check(name: str, driver: ModuleType, cluster: Cluster) -> bool:
 
 
 VERSIONS_HEADER = """\
-# Tested versions
-
-The table lists the most recent version of each framework and client that passed its tests. Adapters
-run the [conformance suite](coverage.md#run-the-conformance-suite), and third-party clients run the
-tests in `tests/e2e`. `scripts/test/python frameworks upgrade` updates the Python rows, and
-the option `--record` of `haltgate-conformance` updates the TypeScript rows.
-
 | Adapter or client | Versions | Tested against | Date |
 |---|---|---|---|
 """
 
 
 def record_versions(path: Path, name: str, versions: str, backend: str) -> None:
-    """Adds or replaces the row for `name` and `backend` in the table of tested versions."""
-    lines = path.read_text().splitlines() if path.exists() else []
-    # The first line of the table is its header.
-    rows = [line for line in lines if line.startswith("| ")][1:]
+    """Adds or replaces the row for `name` and `backend` in the table at the end of a page."""
+    before, _, table = (path.read_text() if path.exists() else "").partition(VERSIONS_HEADER)
+    rows = table.splitlines()
     rows = [row for row in rows if not (row.startswith(f"| {name} |") and f"| {backend} |" in row)]
     rows.append(f"| {name} | {versions} | {backend} | {datetime.now(timezone.utc).date()} |")
-    path.write_text(VERSIONS_HEADER + "\n".join(sorted(rows)) + "\n")
+    path.write_text(before + VERSIONS_HEADER + "\n".join(sorted(rows)) + "\n")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,1 @@
+"""Tests of the behavior that `docs/reference/shackle-conformance.md` lists."""
