@@ -16,18 +16,20 @@ pub fn redact_inputs(
     attributes: Option<CallAttributes>,
     purpose: &str,
 ) -> Option<RedactedInputs> {
-    let params = redact(params)?;
-    let purpose = redact_text(purpose, ATTRIBUTE_BYTES_MAX);
-    let bytes_left = ATTRIBUTE_BYTES_MAX.saturating_sub(purpose.len());
+    let redacted = redact(params)?;
+    let attributes = attributes.filter(can_be_recorded);
+    let bytes_left = ATTRIBUTE_BYTES_MAX.saturating_sub(attributes.as_ref().map_or(0, CallAttributes::size));
+    // The purpose could repeat a secret argument in a form that no detector recognizes.
+    let has_secrets = !params.secrets.is_empty() || redacted.json.contains("[redacted]");
     Some(RedactedInputs {
-        params_json: params.json,
-        truncated: params.truncated,
-        attributes: attributes.filter(|attributes| can_be_recorded(attributes, bytes_left)),
-        purpose: Some(purpose).filter(|text| !text.is_empty()),
+        params_json: redacted.json,
+        truncated: redacted.truncated,
+        attributes,
+        purpose: (!purpose.is_empty() && !has_secrets).then(|| redact_text(purpose, bytes_left)),
     })
 }
 
 /// Returns whether the attributes are within their size limit and contain no detected secret.
-fn can_be_recorded(attributes: &CallAttributes, bytes_max: usize) -> bool {
-    attributes.size() <= bytes_max && !attributes.texts().any(|(name, text)| has_secret(name, text))
+fn can_be_recorded(attributes: &CallAttributes) -> bool {
+    attributes.size() <= ATTRIBUTE_BYTES_MAX && !attributes.texts().any(|(name, text)| has_secret(name, text))
 }

@@ -371,6 +371,14 @@ def test_purpose_is_recorded_and_erased_with_the_arguments(cluster: Cluster) -> 
     assert cluster.cli(ADMIN, show) == []
 
 
+def test_purpose_is_not_recorded_if_it_could_repeat_a_secret_argument(cluster: Cluster) -> None:
+    proposal = Proposal("Log in with hunter2")
+    pending = cluster.session().ask("restart", {"password": "hunter2"}, proposal=proposal)
+    cluster.decide(ADA, "approve", pending, node=1)
+    (record,) = cluster.cli(ADMIN, f"session arguments show {pending.session}", node=2)
+    assert "hunter2" not in str(record)
+
+
 def test_invalid_proposal_is_rejected_with_the_name_of_its_field(cluster: Cluster) -> None:
     with pytest.raises(Unavailable, match=r"proposal\.evidence"):
         cluster.session().ask("read", {}, proposal=Proposal(evidence=["a"] * 9))

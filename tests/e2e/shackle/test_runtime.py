@@ -13,7 +13,7 @@ from uuid import uuid4
 
 import pytest
 from support import sidecar_process
-from support.cluster import DevNode
+from support.cluster import ZERO, DevNode
 from support.sp1_client import WebSocket
 
 COST = Decimal("0.25")
@@ -81,7 +81,7 @@ def test_oversized_arguments_are_denied(agent: Agent) -> None:
 
 def test_repeated_request_is_allowed_and_held_once(agent: Agent) -> None:
     assert [agent.ask(call()), agent.ask(call())] == ["ALLOW", "DENY"]
-    assert agent.balance() == (0, COST)
+    assert agent.balance() == (ZERO, COST)
 
 
 def test_report_must_match_an_allowed_call_and_counts_once(agent: Agent) -> None:
@@ -90,11 +90,11 @@ def test_report_must_match_an_allowed_call_and_counts_once(agent: Agent) -> None
     mismatches = call(tool="other"), call(parameters={}), call(session_id="other")
     for body in call("unknown"), call("pending", "mail"), *mismatches:
         assert not agent.report(body), body
-    assert agent.balance() == (0, COST)
+    assert agent.balance() == (ZERO, COST)
     assert agent.report(call())
     for cost in 0.1, 0.01, 0.2:
         agent.report(call(), cost)
-        assert agent.balance() == (Decimal("0.1"), 0)
+        assert agent.balance() == (Decimal("0.1"), ZERO)
 
 
 def test_concurrent_calls_stay_within_the_budget(node: DevNode, agent: Agent) -> None:
@@ -102,7 +102,7 @@ def test_concurrent_calls_stay_within_the_budget(node: DevNode, agent: Agent) ->
     with ThreadPoolExecutor(8) as threads:
         verdicts = list(threads.map(agent.ask, (call(f"call-{n}") for n in range(8))))
     assert verdicts.count("ALLOW") == 3
-    assert agent.balance() == (0, 3 * COST)
+    assert agent.balance() == (ZERO, 3 * COST)
 
 
 def test_concurrent_repeats_stay_within_the_limit(node: DevNode, agent: Agent) -> None:
@@ -141,13 +141,13 @@ def test_approval_applies_only_to_its_call(node: DevNode, agent: Agent) -> None:
 
 def test_approval_is_used_held_and_charged_once(node: DevNode, agent: Agent) -> None:
     approval, path = agent.request_approval()
-    assert agent.balance() == (0, 0)
+    assert agent.balance() == (ZERO, ZERO)
     with ThreadPoolExecutor(4) as threads:
         verdicts = threads.map(agent.wait, [path] * 4)
         node.cli("approvals", "approve", approval, user="approver")
         assert sorted(verdicts) == ["ALLOW", "DENY", "DENY", "DENY"]
     node.cli("approvals", "approve", approval, user="approver")
     assert agent.wait(path) == agent.ask(call(tool="mail")) == "DENY"
-    assert agent.balance() == (0, COST)
+    assert agent.balance() == (ZERO, COST)
     assert agent.report(call(tool="mail"))
-    assert agent.balance() == (Decimal("0.1"), 0)
+    assert agent.balance() == (Decimal("0.1"), ZERO)

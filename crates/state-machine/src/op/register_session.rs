@@ -133,8 +133,8 @@ fn resume(
         session.organization == register.organization
             && session.agent == register.agent
             && session.run_owner() == owner
-            // Only a personal key can change the team, and only that of its own kind of session.
-            && (is_personal && session.is_personal.is_some() || session.team() == register.attribution().team.as_ref())
+            // Only a personal key can change the team.
+            && (is_personal || session.team() == register.attribution().team.as_ref())
     };
     let mut session = ctx.session_where(&register.by, id, is_owner)?;
     match session.status {
@@ -143,6 +143,9 @@ fn resume(
         SessionStatus::Active | SessionStatus::Paused => {}
     }
     session.last_activity = ctx.now();
+    if is_personal {
+        session.is_personal = Some(true);
+    }
     if session_lookup::changes_tags(register, &session) {
         session.attribution.clone_from(&register.attribution);
     } else if let Some(attribution) = &mut session.attribution {

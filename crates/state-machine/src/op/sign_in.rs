@@ -52,6 +52,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SignIn) -> ApplyResult
         return Err(ctx.permission_denied(&new.member(), AccessError::NameTaken(new.id())));
     }
     let earlier = Vec::from_iter(pinned.iter().chain(&old));
+    if let Some(previous) = earlier.last() {
+        keep_history(previous, &mut new);
+    }
     if login.roles.is_empty() {
         check_no_issuer_with_roles(ctx, &earlier, &new)?;
     }
@@ -118,15 +121,22 @@ fn resolve(
         signed_in_at: ctx.now(),
         sign_in_due: Some(ctx.now().plus(login.sign_in_interval)),
         removed_identities: BTreeSet::new(),
-        daily_sessions: pinned.map_or((0, 0), |pinned| pinned.daily_sessions),
-        earlier_teams: pinned
-            .into_iter()
-            .flat_map(|pinned| pinned.team.iter().chain(&pinned.earlier_teams))
-            .filter(|team| command.team.as_ref() != Some(*team))
-            .take(EARLIER_TEAMS_MAX)
-            .cloned()
-            .collect(),
+        daily_sessions: (0, 0),
+        earlier_teams: Vec::new(),
     }
+}
+
+/// Keeps the part of a user's previous record that signing in must not reset.
+fn keep_history(previous: &User, new: &mut User) {
+    new.daily_sessions = previous.daily_sessions;
+    new.earlier_teams = previous
+        .team
+        .iter()
+        .chain(&previous.earlier_teams)
+        .filter(|team| new.team.as_ref() != Some(*team))
+        .take(EARLIER_TEAMS_MAX)
+        .cloned()
+        .collect();
 }
 
 /// Returns whether the subject may have the name of `new`, which `old` has now.

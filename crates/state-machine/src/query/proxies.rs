@@ -73,12 +73,13 @@ pub fn outage_permit<R: Rows>(
     if indexed.len() >= STOPPED_RUNS_MAX {
         return Ok(None);
     }
-    // The holder does not show whether its key is a personal key, so both owners' stops count.
-    let owners = [false, true].map(|is_personal| SessionOwner::of_runs(&caller.attribution, is_personal));
+    // The caller may have a personal key, so its user's stops count regardless of the team.
+    let owner = SessionOwner::of(&caller.attribution);
+    let is_same_user = |other: &SessionOwner| other.user.is_some() && other.user == caller.attribution.user;
     let mut stopped = Vec::new();
     for (key, _) in indexed {
         if let Key::StoppedRun(id) = key
-            && owners.contains(&id.owner)
+            && (id.owner == owner || id.owner.as_deref().is_some_and(is_same_user))
             && let Some(run) = rows.get::<Run>(&id)?
         {
             let latest = run.session.as_ref().map(|id| rows.session(id)).transpose()?;

@@ -101,11 +101,17 @@ pub(crate) fn check_earlier_teams(ctx: &ApplyContext<'_>, session: &Session) -> 
             .rows
             .get::<User>(&member_identity(&session.organization, &id))?
     {
-        for team in user.earlier_teams {
-            let owner = SessionOwner::new(Some(team), Some(name.clone()));
-            let scope = Scope::Run(RunId { owner, ..run.clone() });
-            if ctx.rows.halts(&scope)?.is_engaged() {
-                return Err(PreconditionError::HaltedInEarlierTeam(scope.to_string()).into());
+        // The two keys differ for a worker, which obeys the halts of both.
+        let own_key = session.key.as_ref().filter(|key| **key != run.key);
+        for key in own_key.into_iter().chain([&run.key]) {
+            for team in &user.earlier_teams {
+                let scope = Scope::Run(RunId {
+                    owner: SessionOwner::new(Some(team.clone()), Some(name.clone())),
+                    ..session.run_with_key(key.clone())
+                });
+                if ctx.rows.halts(&scope)?.is_engaged() {
+                    return Err(PreconditionError::HaltedInEarlierTeam(scope.to_string()).into());
+                }
             }
         }
     }

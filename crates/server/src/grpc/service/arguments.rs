@@ -189,6 +189,8 @@ pub(super) fn records_for_decision(
         purpose: approval
             .proposal
             .as_ref()
+            // The purpose describes the original arguments, whose secrets an edit may not mark.
+            .filter(|_| matches!(stage, Stage::Requested))
             .map(|reviewed| reviewed.proposal.purpose.clone()),
         // Both records get the time of the original call, so that an erasure covers them even if it
         // was committed while the call was waiting for approval.

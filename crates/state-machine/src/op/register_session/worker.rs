@@ -14,7 +14,7 @@ use crate::row::session::PREDECESSORS_MAX;
 use crate::row::{Record, Run, Session};
 use crate::scope::Scope;
 use crate::session_lookup::joins_worker_run;
-use crate::step::{labels, runs, session};
+use crate::step::{labels, runs, session, user};
 
 pub(super) fn register(ctx: &mut ApplyContext<'_>, register: &Register, id: &SessionId) -> ApplyResult {
     let mut child = ctx.session_for_agent(&register.by, id)?;
@@ -25,6 +25,7 @@ pub(super) fn register(ctx: &mut ApplyContext<'_>, register: &Register, id: &Ses
             .session_key
             .as_ref()
             .and_then(|key| qualified_key(&path, key));
+        user::check_earlier_teams(ctx, &child)?;
         check_run_counts(ctx, &child, path.effective())?;
         if let Some(run) = runs::of_session(ctx, &child)? {
             sequence = ctx.record(Entry {

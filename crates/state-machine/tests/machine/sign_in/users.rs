@@ -339,22 +339,32 @@ fn halt_that_names_an_earlier_team_still_stops_the_run() {
 }
 
 #[test]
-fn personal_key_and_credential_without_a_team_cannot_take_each_others_session() {
-    for is_personal_first in [true, false] {
-        let (mut world, key) = world_with_personal_key();
-        let mut other = Principal {
-            credential: None,
-            ..key.clone()
-        };
-        other.attribution.as_mut().unwrap().team = None;
-        let [first, second] = if is_personal_first {
-            [key, other]
-        } else {
-            [other, key]
-        };
-        world.accepts(open_run(&first));
-        world.refuses(open_run(&second), "permission denied");
-    }
+fn halt_that_names_an_earlier_team_still_stops_a_worker() {
+    let (mut world, mut key) = world_with_personal_key();
+    let scope = "org/acme/team/data/user/ada/agent/bot-1/run/worker";
+    world.accepts(halt(caller(ROOT), scope.parse().unwrap()));
+    move_to_team(&mut world, &mut key, "web");
+    world.call_as(&key);
+    let Command::Register(mut register) = open_run(&world.delegate_as(&key)) else {
+        unreachable!()
+    };
+    register.session_key = haltgate_decision::SessionKey::parse("worker").ok();
+    world.refuses(Command::Register(register), scope);
+}
+
+#[test]
+fn personal_key_continues_its_users_run_and_no_other_key_can_remove_the_team() {
+    let (mut world, key) = world_with_personal_key();
+    let mut other = Principal {
+        credential: None,
+        ..key.clone()
+    };
+    other.attribution.as_mut().unwrap().team = None;
+    world.call_as(&other);
+    let session = world.session.clone();
+    assert_eq!(world.call_as(&key).verdict, Verdict::Allow);
+    assert_eq!(world.session, session);
+    world.refuses(open_run(&other), "permission denied");
 }
 
 #[test]
