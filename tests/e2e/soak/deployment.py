@@ -176,7 +176,11 @@ class Deployment(ClusterAdmin):
             # Pages of mapped files are left out, because the kernel decides how many are resident.
             memory = sum(int(status[status.index(field) + 1]) for field in ("RssAnon:", "VmSwap:"))
             self.samples[name, "KiB"].append(memory)
-            self.samples[name, "descriptors"].append(len(open_files(process.pid)))
+            files = open_files(process.pid)
+            tables = sum(file.suffix == ".sst" for file in files)
+            self.samples[name, "descriptors"].append(len(files) - tables)
+            if name == "node":
+                self.samples[name, "tables"].append(tables)
 
     def wait_for_increase(self, counter: Callable[[Agent], int]) -> None:
         """Waits until the counter of every agent has increased."""

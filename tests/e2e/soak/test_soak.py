@@ -25,6 +25,12 @@ pytestmark = pytest.mark.suite("soak")
 FULL_MINUTES = 45
 MINUTES = int(os.environ.get("SOAK_MINUTES") or FULL_MINUTES)
 DAYS = max(4, MINUTES)
+TOLERANCES = {"KiB": (1024, 0.05), "descriptors": (5, 0.0), "tables": (5, 0.2)}
+"""The growth that counts as level, as an amount plus a fraction.
+
+The descriptors of RocksDB's tables are counted separately, because their number varies enough to
+hide a leak of other descriptors.
+"""
 
 
 @pytest.fixture(scope="module")
@@ -92,7 +98,7 @@ def test_every_tool_that_ran_has_a_recorded_allow(deployment: Deployment, export
 def test_old_entries_were_pruned(export: Path) -> None:
     was_pruned = any(entries(export, "audit_pruned"))
     if not was_pruned and MINUTES < FULL_MINUTES:
-        pytest.skip("a node may keep 32,768 entries of any age, so this needs a longer run")
+        pytest.skip("not applicable: a short run may not exceed the 32,768 entries that nodes keep")
     assert was_pruned
 
 
@@ -101,18 +107,20 @@ def test_backup_taken_under_load_is_intact(deployment: Deployment) -> None:
     subprocess.run([*restore, "--check", "--digest", deployment.backup["digest"]], check=True)
 
 
-@pytest.mark.skipif(MINUTES < FULL_MINUTES, reason="the caches are still filling in a short run")
-@pytest.mark.parametrize("process", ["node", "proxy"])
-@pytest.mark.parametrize("unit", ["KiB", "descriptors"])
-def test_resources_have_leveled_off(deployment: Deployment, process: str, unit: str) -> None:
-    samples = deployment.samples[process, unit]
-    assert has_leveled_off(samples, unit), samples
+@pytest.mark.skipif(MINUTES < FULL_MINUTES, reason="not applicable: the caches are still filling")
+def test_resources_have_leveled_off(deployment: Deployment) -> None:
+    assert not [
+        (process, unit, samples)
+        for (process, unit), samples in deployment.samples.items()
+        if not has_leveled_off(samples, unit)
+    ]
 
 
 def test_steady_growth_does_not_count_as_level() -> None:
     days = range(FULL_MINUTES)
     assert not has_leveled_off([100 + day for day in days], "descriptors")
     assert not has_leveled_off([60_000 + 700 * day for day in days], "KiB")
+    assert not has_leveled_off([2 * day for day in days], "tables")
     assert has_leveled_off([60_000 + 5_000 * (day % 7) for day in days], "KiB")
 
 
@@ -124,4 +132,5 @@ def has_leveled_off(samples: list[int], unit: str) -> bool:
     quarter = len(samples) // 4
     before, after = samples[-2 * quarter : -quarter], samples[-quarter:]
     growth = min(min(after) - min(before), max(after) - max(before))
-    return growth <= (5 if unit == "descriptors" else 1024 + max(before) / 20)
+    amount, fraction = TOLERANCES[unit]
+    return growth <= amount + fraction * max(before)
