@@ -1,4 +1,4 @@
-"""The agents of the soak test. Each keeps its own record of what its work has cost."""
+"""The agents of the soak test. Each tracks its costs independently of Haltgate."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OUTPUT_LIMIT = 500
 
 
 class Agent(ABC):
-    """Makes calls on a thread of its own, and fails if one is allowed during a halt."""
+    """Makes calls on a separate thread, and fails if one is allowed during a halt."""
 
     def __init__(self, name: str, pause: float) -> None:
         self.name, self.pause = name, pause
@@ -40,7 +40,7 @@ class Agent(ABC):
 
     @abstractmethod
     def cost(self) -> Decimal:
-        """Returns what the work so far has really cost."""
+        """Returns the actual cost of the work so far."""
 
     def work(self) -> None:
         while self.is_working:

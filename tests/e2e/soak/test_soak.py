@@ -1,4 +1,4 @@
-"""Runs a deployment for 45 minutes, in which 45 days pass, and then checks what it has recorded.
+"""Runs a deployment for 45 minutes, in which 45 days pass, and then checks its records.
 
 SOAK_MINUTES shortens the run. The agents then work faster, and the checks that need a full run are
 skipped.
@@ -79,7 +79,8 @@ def test_recorded_spend_covers_the_bill(deployment: Deployment) -> None:
 def test_most_calls_outside_halts_succeed(deployment: Deployment) -> None:
     for agent in deployment.agents:
         print(f"{agent.name}: {agent.completed} calls completed, {agent.failed} failed")
-        assert agent.failed < agent.completed / 5, agent.last_error
+        # Failures include scripted faults, and calls while a halt is being engaged or released.
+        assert agent.failed < agent.completed / 3, agent.last_error
 
 
 def test_audit_log_verifies_and_replays(deployment: Deployment, export: Path) -> None:

@@ -18,11 +18,18 @@ let prefixes: string[] = [];
 export function instrument(urls: string[]): void {
   // If Node has synchronous hooks, a TypeScript loader uses them, and must run before this hook.
   const { registerHooks } = module as { registerHooks?: (hooks: object) => void };
-  if (!registerHooks) return module.register(import.meta.url, { data: urls });
+  if (!registerHooks || !canMixHooks()) return module.register(import.meta.url, { data: urls });
   registerHooks({
     load: (url: string, context: object, next: (url: string, context: object) => LoadFnOutput) =>
       addHooks(urls, url, next(url, context)),
   });
+}
+
+/** Before these versions of Node, tsx uses asynchronous hooks, which a synchronous hook breaks. */
+function canMixHooks(): boolean {
+  const { node } = process.versions;
+  const first = ["22.22.3", "24.11.1"].find((version) => parseInt(version) === parseInt(node));
+  return node.localeCompare(first ?? "25.1.0", "en", { numeric: true }) >= 0;
 }
 
 /** Returns the instrumented statements that `run` executes, and makes `fault` throw. */
