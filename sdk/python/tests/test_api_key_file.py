@@ -65,6 +65,13 @@ def test_unusable_file_is_an_error_only_at_the_start(file: Path) -> None:
             Haltgate("https://node", api_key_file=file)
 
 
+def test_missing_credential_file_is_explained(file: Path) -> None:
+    with pytest.raises(FileNotFoundError, match="unset old HALTGATE_"):
+        Haltgate("https://node", api_key_file=file.with_name("missing"))
+    with pytest.raises(FileNotFoundError, match="unset old HALTGATE_"):
+        Haltgate("https://node", api_key_file=file, ca=file.with_name("missing"))
+
+
 def test_variable_forbids_local_mode_and_yields_to_a_delegated_key(
     node: FakeNode, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -291,6 +291,19 @@ def test_run_follows_its_user_to_a_new_team_and_stays_halted(
     assert call_in("data") == (402, "ALLOW")
 
 
+def test_stream_does_not_escape_a_halt_through_a_team_change(
+    node: IssuerCluster, proxy: ProxyProcess, server: ModelServer, tmp_path: Path
+) -> None:
+    user, name = Developer(node, proxy, tmp_path), node.issuer.current_user
+    key = user.cli("access", "api-key", "issue").stdout.strip()
+    server.script = Reply("One two three.", gate=threading.Event())
+    stream = proxy.open(key, *model_request("chat", stream=True))
+    node.issuer.add_user(name, team="moved")
+    node.sign_in(name)
+    node.cli("kill", "engage", f"org/acme/user/{name}", "--reason=test")
+    assert '"error"' in read_rest(stream)
+
+
 @pytest.mark.parametrize("base_url", ["$OPENAI_BASE_URL", "https://api.openai.com/v1"])
 def test_run_charges_once_through_the_central_proxy_and_keeps_its_budget(
     node: IssuerCluster, proxy: ProxyProcess, server: ModelServer, tmp_path: Path, base_url: str

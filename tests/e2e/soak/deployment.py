@@ -162,7 +162,7 @@ class Deployment(ClusterAdmin):
         self.start_nodes(2, 3)
         self.wait_until_healthy()
         until(
-            lambda: self.balance(CLERK) == (0, 0) and not self.pending_approvals(),
+            lambda: not any(self.balance(CLERK)) and not self.pending_approvals(),
             TIMEOUT,
             description="the daily budget is renewed and the approval request has expired",
         )

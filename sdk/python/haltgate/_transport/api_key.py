@@ -45,8 +45,17 @@ class ApiKey:
         return hashlib.sha256(str(account or self._text).encode()).hexdigest()
 
 
+def missing_file(error: FileNotFoundError) -> FileNotFoundError:
+    """Adds advice to the error for a missing key or certificate."""
+    advice = "a key or certificate is missing; correct its path, or unset old HALTGATE_* variables"
+    return FileNotFoundError(error.errno, advice, error.filename)
+
+
 def _read(file: Path) -> str:
-    return _validate(file.read_text("latin-1").strip(), f"API key in {file}")
+    try:
+        return _validate(file.read_text("latin-1").strip(), f"API key in {file}")
+    except FileNotFoundError as error:
+        raise missing_file(error) from None
 
 
 def _validate(text: str, name: str) -> str:

@@ -21,7 +21,7 @@ import h11
 
 from haltgate._trace import traceparent
 from haltgate._transport import fork_gate
-from haltgate._transport.api_key import ApiKey
+from haltgate._transport.api_key import ApiKey, missing_file
 from haltgate._transport.network import Address, Route, authority, time_until
 
 log = logging.getLogger("haltgate")
@@ -142,7 +142,10 @@ class Credentials:
         # The paths are absolute, because the process may change its directory before a reload.
         self._paths = [os.path.abspath(path) if path else None for path in (ca, cert, key)]
         # Unlike the ssl module's error, the error from this call names a missing file.
-        self._version = self._current_version()
+        try:
+            self._version = self._current_version()
+        except FileNotFoundError as error:
+            raise missing_file(error) from None
         self._tls = self._load()
 
     def tls(self) -> ssl.SSLContext:
