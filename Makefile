@@ -20,6 +20,9 @@ STEP := scripts/run-timed
 SUITES := scripts/run-suites
 # An example activates the features of the dev-dependencies, so the tests can reuse this build.
 BUILD := $(CARGO) build --locked --workspace --bin haltgate --example embedded
+# Selecting both packages lets the load generators reuse the dependencies of the binary.
+RELEASE := HALTGATE_ROCKSDB=source HALTGATE_TOOLCHAIN=release $(STEP) release \
+  $(CARGO) build --locked --release --package haltgate --package haltgate-bench
 export NEXT_FEATURES := haltgate-state-machine/next-version,haltgate-store/fault-injection
 PREFIX := $(HOME)/.local
 PROTO_BASELINE := baseline.binpb
@@ -43,9 +46,8 @@ build: setup-build ## Build the haltgate binary for development.
 	@$(STEP) build $(BUILD)
 
 .PHONY: release
-release: setup-release ## Build fully optimized binaries, with RocksDB compiled from source.
-	@HALTGATE_ROCKSDB=source HALTGATE_TOOLCHAIN=release $(STEP) release \
-	  $(CARGO) build --locked --release --package haltgate --package haltgate-bench
+release: setup-release ## Build the fully optimized binary, with RocksDB compiled from source.
+	@$(RELEASE) --bin haltgate
 
 .PHONY: install
 install: release ## Install the optimized binary in ~/.local/bin, or in PREFIX/bin.
@@ -128,6 +130,10 @@ setup-%:
 .PHONY: build-tests
 build-tests: setup-build setup-test setup-nextest
 	@$(STEP) build $(CARGO) build --locked --workspace --bins --tests --examples
+
+.PHONY: build-load-generators
+build-load-generators: setup-release
+	@$(RELEASE) --bin authorize --bin fleet
 
 .PHONY: build-chaos
 build-chaos: setup-build

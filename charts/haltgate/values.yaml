@@ -162,7 +162,7 @@ jobs:
     sidecar.istio.io/nativeSidecar: "true"
     config.alpha.linkerd.io/proxy-enable-native-sidecar: "true"
 
-# A Deployment of the model proxy. See docs/operations/kubernetes.md.
+# A Deployment of the LLM proxy. See docs/operations/kubernetes.md.
 proxy:
   enabled: false
   # The number of pods, or their minimum with `autoscaling`. Set it to null for your own autoscaler.

@@ -216,7 +216,7 @@ def fleet_panels() -> list[list[Panel]]:
             ),
             graph(
                 "Use of limits",
-                "The share of each limit that is in use on the fullest node or model proxy. The sizing guide explains each limit.",
+                "The share of each limit that is in use on the fullest node or LLM proxy. The sizing guide explains each limit.",
                 {
                     "{{limit}}": "max by (limit) (haltgate_limit_used_ratio)",
                     "proxy {{limit}}": "max by (limit) (haltgate_proxy_limit_used / haltgate_proxy_limit_capacity)",
@@ -327,13 +327,13 @@ def proxy_panels() -> list[list[Panel]]:
     return [
         [
             graph(
-                "Model proxy: requests",
+                "LLM proxy: requests",
                 "The requests to `haltgate proxy` that have ended, by outcome.",
                 {"{{outcome}}": rate_by("outcome", "haltgate_proxy_requests_total")},
                 unit="reqps", stacked=True, colors={"completed": "green", "denied": "red"},
             ),
             graph(
-                "Model proxy: added latency (p99)",
+                "LLM proxy: added latency (p99)",
                 "The time that each proxy waits for a verdict, including the network. "
                 "The time until the hold also includes waiting for budget or for an approver.",
                 {
@@ -343,7 +343,7 @@ def proxy_panels() -> list[list[Panel]]:
                 unit="s", thresholds=PROXY_LATENCY,
             ),
             graph(
-                "Model proxy: request duration (p99)",
+                "LLM proxy: request duration (p99)",
                 "The duration of the whole request, most of which is the provider's time.",
                 {"{{upstream}}": quantile(0.99, "haltgate_proxy_request_duration_seconds", "upstream", '{upstream!=""}')},
                 unit="s",
@@ -521,7 +521,7 @@ def spend() -> Dashboard:
             ).decimals(0),
             graph(
                 "Inexact charges",
-                "The calls of the preceding hour whose model has no price, or whose usage the model proxy had to estimate.",
+                "The calls of the preceding hour whose model has no price, or whose usage the LLM proxy had to estimate.",
                 {
                     "fallback price": "max(increase(haltgate_fallback_priced_total[1h]))",
                     "estimated usage": "sum(increase(haltgate_proxy_estimated_calls_total[1h]))",

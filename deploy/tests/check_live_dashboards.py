@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Tests the dashboards' queries on a live Prometheus server.
 
-Prometheus scrapes a three-node cluster with a model proxy and an MCP proxy, and a second cluster
+Prometheus scrapes a three-node cluster with an LLM proxy and an MCP proxy, and a second cluster
 that has an organization of the same name. A third cluster has outages. The test checks that:
 
 - The spend on the dashboards equals what each cluster charged, including after the leader fails
@@ -358,7 +358,7 @@ class Upstream(BaseHTTPRequestHandler):
 
 
 class Proxies:
-    """A model proxy and an MCP proxy for a cluster. `model` and `mcp` are their addresses."""
+    """An LLM proxy and an MCP proxy for a cluster. `model` and `mcp` are their addresses."""
 
     def __init__(self, cluster: Cluster) -> None:
         server = ThreadingHTTPServer(("127.0.0.1", 0), Upstream)
@@ -379,7 +379,7 @@ class Proxies:
     def call_model(self) -> None:
         body = {"model": "gpt-4o", "messages": [{"role": "user", "content": next(unique)}]}
         url, headers = f"http://{self.model}/v1/chat/completions", {"Authorization": f"Bearer {self.key}"}
-        wait_until("the model proxy answers", TIMEOUT, lambda: request(url, body, headers)[0] == 200)
+        wait_until("the LLM proxy answers", TIMEOUT, lambda: request(url, body, headers)[0] == 200)
 
     def call_tool(self) -> None:
         params = {"name": "look", "arguments": {"query": next(unique)}}

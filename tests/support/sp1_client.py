@@ -104,7 +104,7 @@ class Frames(Connection):
         assert not self.key or envelope[6] == hmac.digest(self.key, envelope[number], "sha256")
         fields, payload = decode(envelope[number]), {}
         for index, name in enumerate(names.split(), 1):
-            value = VERDICTS[fields[index]] if name == "verdict" else fields.get(index, 0)
+            value = VERDICTS[fields[index]] if name == "verdict" else fields[index]
             payload[name] = value.decode() if isinstance(value, bytes) else value
         return envelope.get(3, b"").decode(), payload
 

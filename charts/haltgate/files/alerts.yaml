@@ -93,7 +93,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: >-
-            The p99 verdict latency at the model proxy {{ $labels.instance }} is
+            The p99 verdict latency at the LLM proxy {{ $labels.instance }} is
             {{ $value | humanizeDuration }}.
           runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
       - alert: HaltgateMcpProxySlow
@@ -214,7 +214,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: >-
-            A model proxy uses {{ $value | humanizePercentage }} of its limit `{{ $labels.limit }}`.
+            An LLM proxy uses {{ $value | humanizePercentage }} of its limit `{{ $labels.limit }}`.
           runbook_url: "{{ $externalURL }}/user/runbooks/limits.md"
       # This also covers clients that exit before they can report their unanswered calls. The
       # excluded limits slow down a single client, and say nothing about capacity.

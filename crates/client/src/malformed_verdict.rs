@@ -4,7 +4,7 @@
 //! the sidecar all receive their verdicts through this check. See
 //! `docs/reference/shackle-conformance.md`.
 
-use haltgate_session::MALFORMED;
+use haltgate_session::MALFORMED_REASON_PREFIX;
 use haltgate_wire::proto::shackle::v1 as sp;
 
 /// The number of characters of a reason code that are kept.
@@ -21,7 +21,7 @@ pub fn sanitize(request: &sp::PreExecRequest, response: &mut sp::PreExecResponse
         sp::Verdict::Allow if response.request_id != request.request_id => "wrong_request",
         sp::Verdict::Allow | sp::Verdict::Deny | sp::Verdict::Hitl => {
             if !has_reason {
-                response.reason = format!("{MALFORMED}unspecified_reason");
+                response.reason = format!("{MALFORMED_REASON_PREFIX}unspecified_reason");
             } else if let Some((end, _)) = response.reason.char_indices().nth(REASON_CHARS_MAX) {
                 response.reason.truncate(end);
             }
@@ -31,8 +31,9 @@ pub fn sanitize(request: &sp::PreExecRequest, response: &mut sp::PreExecResponse
     *response = sp::PreExecResponse {
         session_id: request.session_id.clone(),
         request_id: request.request_id.clone(),
+        call_number: request.call_number,
         verdict: sp::Verdict::Deny.into(),
-        reason: format!("{MALFORMED}{defect}"),
+        reason: format!("{MALFORMED_REASON_PREFIX}{defect}"),
         reason_class: sp::ReasonClass::Refused.into(),
         human_readable_reason: "The response is not a valid verdict. Check the address of Haltgate, and any \
             proxy in front of it."

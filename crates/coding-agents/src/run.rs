@@ -138,9 +138,9 @@ pub async fn run(options: Options) -> Result<(), RunError> {
         connection.ensure_guard().await?;
         match record {
             Some(_) => agent.add_hooks(&options.command, &dir)?,
-            None => output::note(
-                "hooks need a writable state directory, so the model proxy checks the tool calls",
-            ),
+            None => {
+                output::note("hooks need a writable state directory, so the LLM proxy checks the tool calls")
+            }
         }
     }
     let config = haltgate_proxy::Config {
@@ -273,7 +273,7 @@ fn read_record(record: Option<&RunRecord>) -> Option<EnclosingRun> {
     EnclosingRun::read(record?.path())
 }
 
-/// Adds the denials that the run's hooks have announced to those of the model proxy.
+/// Adds the denials that the run's hooks have announced to those of the LLM proxy.
 fn with_hook_denials(mut totals: Totals, run: Option<EnclosingRun>) -> Totals {
     for announcement in run.into_iter().flat_map(|run| run.announcements) {
         if let Announcement::Denial { tool, reason } = announcement {

@@ -6,6 +6,7 @@
     reason = "indexing a JSON object inserts missing keys, and the golden file test runs this code"
 )]
 
+use haltgate_wire::agent::WATCHED_SESSIONS_MAX;
 use haltgate_wire::validate::{PAIR_KEY_BYTES_MAX, PAIR_VALUE_BYTES_MAX, PAIRS_MAX};
 use serde_json::{Map, Value, json};
 use utoipa::OpenApi as _;
@@ -27,9 +28,11 @@ struct ApiDoc;
 const NAME: &str = "[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}";
 /// The pattern of an idempotency key.
 const REQUEST_ID: &str = "[!-~]{1,64}";
+/// The pattern of a session ID.
+const SESSION_ID: &str = "[A-Za-z0-9_-][A-Za-z0-9._:-]{0,63}";
 /// The patterns of string fields and parameters, by name. The server also accepts non-ASCII tool
 /// names (docs/internals/specification.md, section 18).
-const PATTERNS: [(&str, &str); 15] = [
+const PATTERNS: [(&str, &str); 16] = [
     ("Idempotency-Key", REQUEST_ID),
     ("agent", NAME),
     ("approval", NAME),
@@ -39,8 +42,9 @@ const PATTERNS: [(&str, &str); 15] = [
     ("guard", NAME),
     ("model", "[ -~]{1,256}"),
     ("result_hash", "[0-9a-f]{64}"),
-    ("session", "[A-Za-z0-9_-][A-Za-z0-9._:-]{0,63}"),
+    ("session", SESSION_ID),
     ("session_key", "[!-~]{1,128}"),
+    ("stream", "[0-9a-f]{1,16}-[0-9a-f]{1,32}"),
     (
         "ticket",
         "([A-Za-z0-9+/]{4})+([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?",
@@ -120,6 +124,15 @@ pub fn openapi_document() -> Value {
         add_constraints(&mut schemas[body]);
     }
     schemas["Heartbeat"]["properties"]["renew_holds"]["items"]["pattern"] = json!(format!("^{REQUEST_ID}$"));
+    for (body, field) in [
+        ("Watch", "sessions"),
+        ("WatchUpdate", "add"),
+        ("WatchUpdate", "remove"),
+    ] {
+        let sessions = &mut schemas[body]["properties"][field];
+        sessions["items"]["pattern"] = json!(format!("^{SESSION_ID}$"));
+        sessions["maxItems"] = json!(WATCHED_SESSIONS_MAX);
+    }
     // A call is either a tool call or a model call.
     for body in ["Call", "CallOfRun"] {
         let (text, absent) = (json!({ "type": "string", "minLength": 1 }), json!(false));

@@ -1,4 +1,4 @@
-//! Selects the headers that the model proxy and the MCP proxy pass on.
+//! Selects the headers that the LLM proxy and the MCP proxy pass on.
 
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName, HeaderValue};

@@ -25,7 +25,7 @@ pub struct Options {
     pub release: Release,
     /// The DNS names and IP addresses to add to every node's certificate.
     pub hosts: Vec<String>,
-    /// The DNS names and IP addresses in the model proxy's certificate.
+    /// The DNS names and IP addresses in the LLM proxy's certificate.
     pub proxy_hosts: Vec<String>,
     /// The lifetime of the certificates.
     pub ttl: std::time::Duration,

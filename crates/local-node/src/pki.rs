@@ -39,7 +39,7 @@ pub struct CertificateSpec<'w> {
     pub identity: &'w str,
     /// The agents that a sidecar may act as. A trailing `*` matches any suffix.
     pub agents: &'w [String],
-    /// The DNS names and IP addresses of a node or a model proxy.
+    /// The DNS names and IP addresses of a node or an LLM proxy.
     pub hosts: &'w [String],
     /// The time until the certificate expires.
     pub lifetime: Duration,

@@ -19,13 +19,15 @@ pub fn redact_inputs(
     let redacted = redact(params)?;
     let attributes = attributes.filter(can_be_recorded);
     let bytes_left = ATTRIBUTE_BYTES_MAX.saturating_sub(attributes.as_ref().map_or(0, CallAttributes::size));
-    // The purpose could repeat a secret argument in a form that no detector recognizes.
-    let has_secrets = !params.secrets.is_empty() || redacted.json.contains("[redacted]");
+    // The purpose could repeat a secret argument in a form that no detector recognizes. Truncation
+    // can remove the only sign of such an argument.
+    let may_have_secrets =
+        !params.secrets.is_empty() || redacted.truncated || redacted.json.contains("[redacted]");
     Some(RedactedInputs {
         params_json: redacted.json,
         truncated: redacted.truncated,
         attributes,
-        purpose: (!purpose.is_empty() && !has_secrets).then(|| redact_text(purpose, bytes_left)),
+        purpose: (!purpose.is_empty() && !may_have_secrets).then(|| redact_text(purpose, bytes_left)),
     })
 }
 

@@ -17,7 +17,7 @@ pub const UNAVAILABLE: &str = "daemon_unavailable";
 /// call ID, so that the tool may already have run.
 pub const ALREADY_ALLOWED: &str = "already_allowed";
 /// The prefix of the reasons that a client gives to a response that is not a valid verdict.
-pub const MALFORMED: &str = "malformed_decision:";
+pub const MALFORMED_REASON_PREFIX: &str = "malformed_decision:";
 /// The delay before a call is sent again if it is still waiting although it has been approved.
 const APPROVED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -203,7 +203,8 @@ impl Attempt {
     /// The call then holds budget until it is reported as not started.
     pub fn may_hide_allow(response: &sp::PreExecResponse) -> bool {
         response.verdict() == sp::Verdict::Deny
-            && (response.reason_class() == sp::ReasonClass::Stopped || response.reason.starts_with(MALFORMED))
+            && (response.reason_class() == sp::ReasonClass::Stopped
+                || response.reason.starts_with(MALFORMED_REASON_PREFIX))
     }
 }
 

@@ -19,7 +19,9 @@ mod registration;
 mod session;
 
 pub use allowed_call::AllowedCall;
-pub use attempt::{ALREADY_ALLOWED, Attempt, Denial, MALFORMED, Step, UNAVAILABLE, Wait, needs_registration};
+pub use attempt::{
+    ALREADY_ALLOWED, Attempt, Denial, MALFORMED_REASON_PREFIX, Step, UNAVAILABLE, Wait, needs_registration,
+};
 pub use backend::{Backend, BackendFuture, Stop};
 pub use call::{Call, RunError, ToolOutput};
 pub use id_generation::{attempt_token, call_id, nonce, relay_token, request_id};

@@ -455,7 +455,10 @@ fn insert(connection: &Connection, records: Vec<RecordedCall>) -> rusqlite::Resu
                     let sql = "DELETE FROM calls WHERE approval = ? AND digest = ? RETURNING record";
                     records.extend(select(connection, sql, params![approval, digest])?);
                 }
-                Some(first) => (record.params_json, record.truncated) = (first.params_json, first.truncated),
+                Some(first) => {
+                    (record.params_json, record.truncated) = (first.params_json, first.truncated);
+                    record.purpose = first.purpose;
+                }
                 None => {}
             }
         }

@@ -1,4 +1,4 @@
-"""Runs the model proxy through an upgrade, a certificate renewal and an installation as a subchart."""
+"""Runs the LLM proxy through an upgrade, a certificate renewal and an installation as a subchart."""
 
 import json
 import shutil

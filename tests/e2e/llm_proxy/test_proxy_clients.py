@@ -42,7 +42,7 @@ CLIENTS = {
     "opencode": ["opencode", "run", "--model=anthropic/claude-sonnet-4-6"],
 }
 CODING_AGENTS = "claude-code", "codex", "gemini-cli", "copilot-cli", "opencode"
-# For each coding agent, a command with which only the model proxy checks its tool calls.
+# For each coding agent, a command with which only the LLM proxy checks its tool calls.
 WITHOUT_HOOKS = {
     "claude-code": ["claude", '--settings={"disableAllHooks": true}', *CLIENTS["claude-code"][1:]],
     "codex": [*CLIENTS["codex"], "--disable", "hooks"],

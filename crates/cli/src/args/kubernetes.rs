@@ -27,7 +27,7 @@ pub enum Kubernetes {
         #[arg(long)]
         external_certificates: bool,
     },
-    /// Renew the certificates of a release's nodes, admin and model proxy.
+    /// Renew the certificates of a release's nodes, admin and LLM proxy.
     #[command(after_help = examples!["haltgate kubernetes renew --name haltgate --host haltgate-https"])]
     Renew(ReleaseCertificates),
     /// Bootstrap a release's cluster and keep it at the requested size.
@@ -60,7 +60,7 @@ pub struct ReleaseCertificates {
     /// DNS name or IP address to add to every node's certificate. Can be repeated.
     #[arg(long)]
     pub host: Vec<String>,
-    /// DNS name or IP address to add to the model proxy's certificate. Can be repeated.
+    /// DNS name or IP address to add to the LLM proxy's certificate. Can be repeated.
     #[arg(long, value_name = "HOST")]
     pub proxy_host: Vec<String>,
     /// Lifetime of the certificates.

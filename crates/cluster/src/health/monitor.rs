@@ -83,7 +83,7 @@ impl Monitor {
         let mut leader_seen = Instant::now();
         let mut last_transfer: Option<Instant> = None;
         while self.replica.is_running() {
-            self.clock.clocks.catch_up();
+            self.clock.clocks.resync_after_suspend();
             let round = self.poll_peers().await;
             if round.has_leader {
                 leader_seen = Instant::now();

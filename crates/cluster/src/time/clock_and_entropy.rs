@@ -15,7 +15,7 @@ pub trait Clock: Send + Sync + 'static {
     fn resync(&self) {}
 
     /// Resynchronizes if the machine was suspended since the previous call.
-    fn catch_up(&self) {}
+    fn resync_after_suspend(&self) {}
 }
 
 /// The source of randomness for batch seeds, IDs and election timeouts.
@@ -76,7 +76,7 @@ impl Clock for SystemClock {
         *self.0.lock() = Anchor::new();
     }
 
-    fn catch_up(&self) {
+    fn resync_after_suspend(&self) {
         let before = Instant::now();
         let Some(uptime) = uptime() else {
             return;
@@ -133,13 +133,13 @@ mod tests {
     fn clock_follows_a_suspension_but_not_a_changed_system_time() {
         let clock = SystemClock::default();
         let behind = || SystemClock::default().now().since(clock.now()).secs();
-        clock.catch_up();
+        clock.resync_after_suspend();
         clock.0.lock().wall = Timestamp::ZERO;
-        clock.catch_up();
+        clock.resync_after_suspend();
         assert!(behind() > 3_600);
         // The machine's whole uptime has passed while the monotonic clock stood still.
         clock.0.lock().uptime = Some((std::time::Duration::ZERO, Instant::now()));
-        clock.catch_up();
+        clock.resync_after_suspend();
         assert!(behind() < 60);
     }
 

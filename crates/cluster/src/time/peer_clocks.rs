@@ -92,8 +92,8 @@ impl Clocks {
     }
 
     /// Resynchronizes the local clock if the machine was suspended.
-    pub fn catch_up(&self) {
-        self.local.catch_up();
+    pub fn resync_after_suspend(&self) {
+        self.local.resync_after_suspend();
     }
 
     /// Returns the log time for a new entry and the time according to the voters' clocks. The two

@@ -27,7 +27,7 @@ pub struct Profile {
     pub shows_progress: bool,
     /// The tool that runs shell commands.
     pub shell_tool: &'static str,
-    /// The tools for which the agent runs no hook, so that the model proxy must check them.
+    /// The tools for which the agent runs no hook, so that the LLM proxy must check them.
     pub tools_without_hook: &'static [&'static str],
     pub mcp_names: McpNames,
     /// The variable in which the agent passes its session ID to an MCP server.
@@ -75,7 +75,7 @@ pub struct McpNames {
     pub built_in_prefixes: &'static [&'static str],
 }
 
-/// How the model proxy recognizes an agent's requests.
+/// How the LLM proxy recognizes an agent's requests.
 pub enum RequestMatcher {
     /// The start of the user agent, in lowercase.
     UserAgent(&'static str),

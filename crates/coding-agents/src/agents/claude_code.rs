@@ -273,7 +273,7 @@ impl CodingAgent for ClaudeCode {
         let value = option_values(arguments, None, "--settings").0.pop()?;
         let settings = parse(value).or_else(|| read(Path::new(value)))?;
         let has_hook = handlers(&settings).iter().any(asks_haltgate);
-        has_hook.then_some("--settings has a Haltgate hook, so the model proxy also checks the tool calls")
+        has_hook.then_some("--settings has a Haltgate hook, so the LLM proxy also checks the tool calls")
     }
 }
 

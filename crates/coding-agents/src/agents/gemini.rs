@@ -177,7 +177,7 @@ impl CodingAgent for Gemini {
         _asks_haltgate: &dyn Fn(&Handler<'_>) -> bool,
     ) -> Option<&'static str> {
         is_interactive(arguments).then_some(
-            "Gemini CLI cannot enable hooks for one interactive run, so the model proxy checks its tool calls; \
+            "Gemini CLI cannot enable hooks for one interactive run, so the LLM proxy checks its tool calls; \
              `haltgate setup gemini` installs them",
         )
     }

@@ -1,4 +1,4 @@
-//! Notifies an enclosing `haltgate run` that a coding agent's hooks are active, so that its model
+//! Notifies an enclosing `haltgate run` that a coding agent's hooks are active, so that its LLM
 //! proxy can leave the agent's tool calls to them.
 
 use haltgate_local_node::agent_connection::{AgentConnection, Announcement, enclosing_run};
@@ -10,7 +10,7 @@ use crate::agent::HookOrigin;
 use crate::installed_hooks;
 
 /// Handles the event for the start of a session. It prints nothing, because some agents pass that
-/// output to the model. After a failure, the model proxy continues to evaluate the calls.
+/// output to the model. After a failure, the LLM proxy continues to evaluate the calls.
 pub async fn announce(options: &Options, origin: HookOrigin) -> Option<()> {
     let event = input_file::read_stdin(super::EVENT_BYTES_MAX).ok()?;
     enclosing_run()?;

@@ -30,7 +30,7 @@ pub enum RunError {
     /// The budget is out of range.
     #[error(transparent)]
     Budget(ValidationError),
-    /// The model proxy cannot start.
+    /// The LLM proxy cannot start.
     #[error(transparent)]
     Proxy(StartError),
     /// The temporary settings for the agent with this title cannot be written.

@@ -26,7 +26,7 @@ pub fn hook_to_add(
     let title = agent.title();
     if let Some(skip_reason) = skip_reason.or_else(|| installed_hooks::disabling_setting(agent, &files)) {
         output::note(&format!(
-            "hooks cannot be enabled because of {skip_reason}, so the model proxy checks the tool calls of {title}"
+            "hooks cannot be enabled because of {skip_reason}, so the LLM proxy checks the tool calls of {title}"
         ));
         return Ok(None);
     }
@@ -39,7 +39,7 @@ pub fn hook_to_add(
         if hook.command.is_none() || !hook.problems.is_empty() {
             let file = hook.file.display();
             output::note(&format!(
-                "the run cannot rely on the hook in {file}, so the model proxy also checks the tool calls"
+                "the run cannot rely on the hook in {file}, so the LLM proxy also checks the tool calls"
             ));
         }
         return Ok(None);

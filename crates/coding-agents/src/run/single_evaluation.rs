@@ -1,4 +1,4 @@
-//! Decides which tool calls the model proxy leaves to a hook or an MCP proxy.
+//! Decides which tool calls the LLM proxy leaves to a hook or an MCP proxy.
 //!
 //! Settings, options and variables can all turn off an agent's hooks, and a script can start an
 //! agent in any way. The proxy therefore does not predict whether hooks are active. It evaluates

@@ -48,6 +48,7 @@ pub struct Control {
 #[serde(deny_unknown_fields)]
 pub struct Watch {
     /// The IDs of 1 to 10,000 sessions.
+    #[schema(min_items = 1)]
     sessions: Vec<String>,
 }
 
@@ -57,6 +58,7 @@ pub struct Watch {
 pub struct WatchUpdate {
     /// The number of this update, starting at 1. An update is ignored unless its number is the
     /// highest so far.
+    #[schema(minimum = 1)]
     sequence: u64,
     /// Up to 10,000 sessions to add.
     #[serde(default)]

@@ -361,7 +361,8 @@ fn record_arguments(
         (Verdict::Allow, approval) => (Stage::Approved, approval),
         (Verdict::Hitl, approval) => (Stage::Requested, approval),
     };
-    let proposal = call.proposal.as_ref().filter(|_| approval.is_some());
+    // An edited call keeps its proposal, but may have lost the secret that the purpose repeats.
+    let proposal = call.proposal.as_ref().filter(|_| stage == Stage::Requested);
     let record = NewRecord {
         session: reply.session.clone(),
         call_number: reply.call_number,

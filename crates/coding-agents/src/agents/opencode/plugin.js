@@ -85,7 +85,7 @@ export const HaltgatePlugin = async ({ client, directory }) => {
   }
 
   return {
-    // Under `haltgate run`, tell the model proxy that it can leave the tool calls to this plugin.
+    // Under `haltgate run`, tell the LLM proxy that it can leave the tool calls to this plugin.
     "chat.message": async ({ sessionID }) => {
       if (!process.env.HALTGATE_RUN) return;
       await optional(() => runHook({ session_id: sessionID }, show, ["--session-start", ORIGIN]));
