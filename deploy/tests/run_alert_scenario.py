@@ -281,7 +281,12 @@ def unpromoted_learner() -> None:
     cluster.stop(3)
     shutil.rmtree(cluster_dir / "data-3")
     start(3)
-    run(f"haltgate cluster join --config {cluster_dir}/node-3.toml --wait 1ms || true")
+    # With this short wait, `join` makes only one attempt, which can fail.
+    for _ in range(10):
+        run(f"haltgate cluster join --config {cluster_dir}/node-3.toml --wait 1ms || true")
+        time.sleep(3)
+        if "learner" in run("haltgate cluster members"):
+            break
     wait_until("node 3 is a learner", 30, lambda: has_result(ALERTS["HaltgateLearnerNotPromoted"]["expr"]))
 
 
@@ -381,6 +386,7 @@ examples = {
     "haltgate approvals reject": f"HALTGATE_CERT={approver['cert']} HALTGATE_KEY={approver['key']} haltgate approvals reject",
     "/etc/haltgate/node.toml": f"{cluster_dir}/node-3.toml",
     "/etc/haltgate": str(cluster_dir),
+    "--dir pki": f"--dir {cluster_dir}",
     "/var/backups/haltgate": f"{workdir}/backups",
     "/var/lib/haltgate": f"{cluster_dir}/data-3",
     "10.0.0.3": "127.0.0.1",

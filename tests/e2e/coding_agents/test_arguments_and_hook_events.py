@@ -42,6 +42,30 @@ def test_cli_masks_secrets_and_an_edit_keeps_them(dev_node: DevNode) -> None:
     assert successor["params"] == {"amount": 3, "to": "account-4711"}
 
 
+@pytest.mark.parametrize("decision", [["approve"], ["modify", "--params={}"]])
+def test_purpose_is_not_recorded_if_only_the_approval_request_marks_a_secret(
+    dev_node: DevNode, decision: list[str]
+) -> None:
+    dev_node.put_guard('rules = [{ id = "pay", effect = "ask", tools = ["pay"] }]')
+    call = {
+        "session_key": f"purpose-{decision[0]}",
+        "tool": "pay",
+        "params": {"to": "account-4711"},
+        "proposal": {"purpose": "Pay account-4711"},
+    }
+    marked = {**call, "secret_params": ["/to"]}
+    approval = dev_node.request("/v1/calls", marked, idempotency_key="1").body["approval"]["id"]
+    dev_node.cli("approvals", *decision, approval, user="approver")
+    verdict = dev_node.request("/v1/calls", call, idempotency_key="1").body
+    if successor := verdict.get("successor"):
+        call |= {name: successor[name] for name in ("params", "call_number", "nonce")}
+        verdict = dev_node.request("/v1/calls", call, idempotency_key="2").body
+    assert verdict["verdict"] == "ALLOW"
+    show = "session", "arguments", "show", "--approval", approval
+    until(lambda: len(dev_node.cli(*show)) == (3 if successor else 2))
+    assert "account-4711" not in json.dumps(dev_node.cli(*show))
+
+
 def test_model_is_told_the_size_of_oversized_arguments(dev_node: DevNode) -> None:
     client = haltgate.Haltgate(dev_node.url, ca=dev_node.ca, api_key=dev_node.api_key, timeout=30)
     with (

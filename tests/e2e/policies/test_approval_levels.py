@@ -371,9 +371,12 @@ def test_purpose_is_recorded_and_erased_with_the_arguments(cluster: Cluster) -> 
     assert cluster.cli(ADMIN, show) == []
 
 
-def test_purpose_is_not_recorded_if_it_could_repeat_a_secret_argument(cluster: Cluster) -> None:
-    proposal = Proposal("Log in with hunter2")
-    pending = cluster.session().ask("restart", {"password": "hunter2"}, proposal=proposal)
+@pytest.mark.parametrize("other_fields", [0, 2000], ids=["complete", "truncated"])
+def test_purpose_is_not_recorded_if_it_could_repeat_a_secret_argument(
+    cluster: Cluster, other_fields: int
+) -> None:
+    params = {**{f"field{number}": 0 for number in range(other_fields)}, "password": "hunter2"}
+    pending = cluster.session().ask("restart", params, proposal=Proposal("Log in with hunter2"))
     cluster.decide(ADA, "approve", pending, node=1)
     (record,) = cluster.cli(ADMIN, f"session arguments show {pending.session}", node=2)
     assert "hunter2" not in str(record)
