@@ -36,6 +36,16 @@ impl<V> BoundedMap<V> {
         self.current.insert(key, value);
     }
 
+    /// Removes the expired entries if the map would otherwise grow at the next insertion. Called
+    /// before each insertion, this takes amortized constant time.
+    pub fn make_room(&mut self, is_expired: impl Fn(&V) -> bool) {
+        if self.current.len() == self.current.capacity() {
+            self.previous.retain(|_, value| !is_expired(value));
+            self.current.retain(|_, value| !is_expired(value));
+            self.current.reserve(self.current.len());
+        }
+    }
+
     pub fn remove(&mut self, key: Digest) {
         self.previous.remove(&key);
         self.current.remove(&key);
@@ -50,6 +60,18 @@ pub fn key(parts: &[&str]) -> Digest {
 #[cfg(test)]
 mod tests {
     use super::{BoundedMap, key};
+
+    #[test]
+    fn expired_entries_do_not_accumulate() {
+        let mut map = BoundedMap::new(10_000);
+        map.insert(key(&["lasting"]), u32::MAX);
+        for now in 0..1_000 {
+            map.make_room(|expiry| *expiry < now);
+            map.insert(key(&[&now.to_string()]), now + 5);
+        }
+        assert!(map.current.len() < 100);
+        assert!(map.get(key(&["lasting"])).is_some());
+    }
 
     #[test]
     fn entry_in_use_survives_while_others_are_forgotten() {

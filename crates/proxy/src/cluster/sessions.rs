@@ -186,6 +186,7 @@ impl Sessions {
                     created: Instant::now(),
                     used: Instant::now(),
                 };
+                cache.make_room(|entry| !entry.is_usable(None));
                 cache.insert(run, entry);
                 registration
             }
