@@ -57,6 +57,13 @@ pub const EXACT_MAX: u64 = (1 << 53) - 1;
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Count(pub u64);
 
+impl Count {
+    /// Returns the value, or `u32::MAX` if it is larger than that.
+    pub fn saturating_u32(self) -> u32 {
+        u32::try_from(self.0).unwrap_or(u32::MAX)
+    }
+}
+
 impl PartialSchema for Count {
     fn schema() -> RefOr<Schema> {
         // The schema is stricter than the parser. Every number of 18 digits is in range, but a

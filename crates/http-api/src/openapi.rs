@@ -133,6 +133,9 @@ pub fn openapi_document() -> Value {
         sessions["items"]["pattern"] = json!(format!("^{SESSION_ID}$"));
         sessions["maxItems"] = json!(WATCHED_SESSIONS_MAX);
     }
+    let sequence = &mut schemas["WatchUpdate"]["properties"]["sequence"];
+    sequence["minimum"] = json!(1);
+    sequence["pattern"] = json!("^0*[1-9][0-9]*$");
     // A call is either a tool call or a model call.
     for body in ["Call", "CallOfRun"] {
         let (text, absent) = (json!({ "type": "string", "minLength": 1 }), json!(false));

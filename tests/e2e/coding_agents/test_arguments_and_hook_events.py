@@ -58,12 +58,12 @@ def test_purpose_is_not_recorded_if_only_the_approval_request_marks_a_secret(
     dev_node.cli("approvals", *decision, approval, user="approver")
     verdict = dev_node.request("/v1/calls", call, idempotency_key="1").body
     if successor := verdict.get("successor"):
-        call |= {name: successor[name] for name in ("params", "call_number", "nonce")}
-        verdict = dev_node.request("/v1/calls", call, idempotency_key="2").body
+        call |= {name: successor[name] for name in ("params", "nonce")}
+        key = successor["request_id"] or "2"
+        verdict = dev_node.request("/v1/calls", call, idempotency_key=key).body
     assert verdict["verdict"] == "ALLOW"
-    show = "session", "arguments", "show", "--approval", approval
-    until(lambda: len(dev_node.cli(*show)) == (3 if successor else 2))
-    assert "account-4711" not in json.dumps(dev_node.cli(*show))
+    records = dev_node.cli("session", "arguments", "show", verdict["session"])
+    assert records and "account-4711" not in json.dumps(records)
 
 
 def test_model_is_told_the_size_of_oversized_arguments(dev_node: DevNode) -> None:

@@ -27,8 +27,9 @@ def test_schemathesis_finds_no_violations(dev_node: DevNode, tmp_path: Path) -> 
             "--continue-on-failure",
             "--warnings=off",
         ],
-        # The event stream never ends, so it is excluded.
-        *["--exclude-path=/v1/sessions/{session}/events", f"--tls-verify={dev_node.ca}"],
+        # Event streams never end. `/v1/events/poll` covers the body of `/v1/events`.
+        *["--exclude-path=/v1/sessions/{session}/events", "--exclude-path=/v1/events"],
+        f"--tls-verify={dev_node.ca}",
         # The admin API does not accept API keys.
         "--exclude-path-regex=^/v1/admin/",
         f"--header=Authorization: Bearer {dev_node.api_key}",

@@ -249,7 +249,7 @@ impl From<ModelCall> for proto::ModelCall {
             max_output_tokens: call.max_output_tokens.0,
             min_output_tokens: call.min_output_tokens.0,
             preferred_output_tokens: call.preferred_output_tokens.0,
-            candidates: u32::try_from(call.candidates.0).unwrap_or(u32::MAX),
+            candidates: call.candidates.saturating_u32(),
             cache_write: match call.cache_write {
                 CacheWrite::None => proto::CacheWrite::None,
                 CacheWrite::Default => proto::CacheWrite::Default,
@@ -261,7 +261,7 @@ impl From<ModelCall> for proto::ModelCall {
             hosted_tools: call.hosted_tools,
             usage_details: usage_details.map(|(unit, count)| (unit, count.0)).collect(),
             exclusive: false,
-            context_reads: u32::try_from(call.context_reads.0).unwrap_or(u32::MAX),
+            context_reads: call.context_reads.saturating_u32(),
             fee_nanos: i64::try_from(call.fee_nanos.0).unwrap_or(i64::MAX),
         }
     }

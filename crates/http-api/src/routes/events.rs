@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::extract::json::Body;
-use crate::json_types::non_empty;
+use crate::json_types::{Count, non_empty};
 use crate::problem_details::{Problem, ProblemDetails};
 use crate::routes::approvals;
 use crate::rpc_client::CallerClient;
@@ -58,8 +58,7 @@ pub struct Watch {
 pub struct WatchUpdate {
     /// The number of this update, starting at 1. An update is ignored unless its number is the
     /// highest so far.
-    #[schema(minimum = 1)]
-    sequence: u64,
+    sequence: Count,
     /// Up to 10,000 sessions to add.
     #[serde(default)]
     add: Vec<String>,
@@ -152,7 +151,7 @@ pub async fn update_watch(
 ) -> Result<Json<WatchUpdated>, Problem> {
     let request = proto::UpdateWatchRequest {
         stream_id,
-        sequence: update.sequence,
+        sequence: update.sequence.0,
         add: update.add,
         remove: update.remove,
     };

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::extract::json::Body;
-use crate::json_types::{Amount, Price, Uint64String, deserialize_unique_map, non_empty, time};
+use crate::json_types::{Amount, Count, Price, Uint64String, deserialize_unique_map, non_empty, time};
 use crate::problem_details::{Problem, ProblemDetails};
 use crate::rpc_client::{Caller, CallerClient};
 
@@ -97,9 +97,9 @@ pub struct Delegation {
     /// The amount to reserve for the child. By default, the child shares the parent's budget.
     budget: Option<Price>,
     /// The lifetime of the child. The default is 600.
-    ttl_seconds: Option<u32>,
+    ttl_seconds: Option<Count>,
     /// The highest approval level of the child's calls.
-    max_level: Option<u32>,
+    max_level: Option<Count>,
     /// 43 random ASCII letters or digits, from which the child's credential is built.
     #[serde(default)]
     secret: String,
@@ -258,8 +258,8 @@ pub async fn delegate(
         session_id,
         tools: delegation.tools.map(|tools| proto::ToolList { tools }),
         budget_nanos: delegation.budget.map(|budget| budget.0.nanos()),
-        ttl_seconds: delegation.ttl_seconds,
-        max_level: delegation.max_level,
+        ttl_seconds: delegation.ttl_seconds.map(Count::saturating_u32),
+        max_level: delegation.max_level.map(Count::saturating_u32),
         secret: delegation.secret,
         request_id: client.required_request_id()?,
     };
