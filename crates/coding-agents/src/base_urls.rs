@@ -21,6 +21,8 @@ const KEY_VARIABLES: [(Family, &str); 4] = [
     (Family::Gemini, "GOOGLE_GENERATIVE_AI_API_KEY"),
 ];
 const PLACEHOLDER_KEY: &str = "provided-by-haltgate";
+/// The hint for a server whose model calls are not counted.
+pub const COMPATIBLE_API_HINT: &str = "if the server has a compatible API, make the command use it through OPENAI_BASE_URL or ANTHROPIC_BASE_URL";
 
 /// Returns the value of an environment variable, or `None` if it is unset or empty.
 pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -159,6 +161,27 @@ pub fn redirects(upstreams: &mut Upstreams, dir: &Path) -> Vec<BaseUrlVariable> 
         }
     }
     redirects
+}
+
+/// Warns about each base URL variable that is not redirected and leads past the proxy.
+///
+/// Most providers' SDKs read a variable like `GROQ_BASE_URL`, and LiteLLM reads one like
+/// `GROQ_API_BASE`. A redirect could break such a client, because the proxy may not know its API.
+pub fn warn_about_unmetered_variables(upstreams: &Upstreams, dir: &Path) {
+    for provider in Provider::all() {
+        // The variables of a shared host, such as Vercel, are rarely meant for models.
+        if !provider.base_url_variables.is_empty() || provider.has_shared_hosts {
+            continue;
+        }
+        let prefix = provider.id.replace('-', "").to_uppercase();
+        for name in [format!("{prefix}_BASE_URL"), format!("{prefix}_API_BASE")] {
+            let url = variable(&name).or_else(|| Some(find_in_env_file(&name, dir)?.1));
+            if url.is_some_and(|url| !upstreams.is_intercepted(&url)) {
+                output::warning(&format!("model calls to the server in {name} are not counted"));
+                output::hint(COMPATIBLE_API_HINT);
+            }
+        }
+    }
 }
 
 /// Returns whether only a `.env` file has a base URL for a provider, and warns if it is not

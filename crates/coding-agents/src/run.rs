@@ -130,6 +130,7 @@ pub async fn run(options: Options) -> Result<(), RunError> {
     let placeholders = central_url.map(|url| upstreams.add_placeholder_keys(&url, &dir));
     let mut redirects = base_urls::redirects(&mut upstreams, &dir);
     redirects.extend(agents::all().filter_map(|agent| agent.base_url_variable(&mut upstreams)));
+    base_urls::warn_about_unmetered_variables(&upstreams, &dir);
     let LaunchPlan { mut agent, others } = LaunchPlan::prepare(&options.command, &mut upstreams)?;
     // A run on a cluster also works without a writable home directory. It then has no record, and
     // hooks cannot find it.

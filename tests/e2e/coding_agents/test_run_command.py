@@ -87,6 +87,23 @@ def test_summary_warns_about_unknown_models_and_unused_proxies(user: User) -> No
     assert "no model request came through the proxy" in result.stderr
 
 
+@pytest.mark.parametrize("name", ["GROQ_BASE_URL", "XAI_API_BASE"])
+def test_variable_that_leads_past_the_proxy_is_reported_first(user: User, name: str) -> None:
+    warning = f"model calls to the server in {name} are not counted"
+
+    def warns(*options: str) -> bool:
+        stderr = user.run("print('the command runs', file=sys.stderr)", *options).stderr
+        return warning in stderr[: stderr.index("the command runs")]
+
+    (user.home / ".env").write_text(f"{name}=https://gateway.example/v1")
+    assert warns()
+    user.env[name] = "https://api.groq.com"
+    assert not warns()
+    assert warns("--no-intercept")
+    user.env[name] = user.server.url
+    assert warns()
+
+
 def test_unknown_model_is_reported_while_the_command_runs(user: User) -> None:
     run = user.start("ask('my-model'); sys.stdin.read()")
     assert run.stderr

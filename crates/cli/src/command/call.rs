@@ -252,7 +252,8 @@ fn show(output: Output, request: &sp::PreExecRequest, response: &sp::PreExecResp
 fn resubmit_hint(request: &sp::PreExecRequest) -> String {
     let id = &request.request_id;
     let mut line = format!(
-        "after the call is approved, repeat this command with --request-id {id} --session {} --number {}",
+        "after the call is approved, repeat this command, adding or replacing these options: \
+         --request-id {id} --session {} --number {}",
         request.session_id, request.call_number
     );
     if request.nonce != derive_nonce(id) {

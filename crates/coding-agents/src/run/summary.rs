@@ -8,6 +8,8 @@ use haltgate_decision::NanoUsd;
 use haltgate_proxy::Totals;
 use haltgate_terminal::output::{self, one_line};
 
+use crate::base_urls::COMPATIBLE_API_HINT;
+
 /// Costs are shown with at most four decimal places.
 const ROUNDING_NANOS: i64 = 100_000;
 
@@ -167,9 +169,7 @@ impl Warnings {
             output::warning(&format!(
                 "model calls to {host} are not counted, because that host mainly serves APIs that Haltgate does not know"
             ));
-            output::hint(
-                "if the host has a compatible API, give the command its URL in OPENAI_BASE_URL or ANTHROPIC_BASE_URL",
-            );
+            output::hint(COMPATIBLE_API_HINT);
         }
         for host in totals.failed_handshakes.difference(&self.failed_handshakes) {
             output::warning(&format!(
@@ -197,7 +197,7 @@ fn warn_about_undercharged_calls(calls: u64) {
 fn warn_about_fallback_price(model: &str, is_local: bool) {
     let model = one_line(model);
     output::warning(&format!(
-        "{model} is not in the price table, so Haltgate charges the fallback price, which is deliberately high"
+        "{model} is not in the price table for this provider, so Haltgate charges the fallback price, which is deliberately high"
     ));
     let action = match is_local {
         true => {

@@ -56,7 +56,7 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
             output.summary(json!({ "id": id, "key": key, "expires_at": expires_at }), &key);
             if output == Output::Table {
                 output::note(&format!(
-                    "API key {id} expires at {expires_at}; store it now, because it cannot be shown again"
+                    "the API key with the ID {id} expires at {expires_at}; store the key now, because it cannot be shown again"
                 ));
                 if let Some(url) = proxy_url.as_deref().map(|url| url.trim_end_matches('/')) {
                     output::hint(&format!(

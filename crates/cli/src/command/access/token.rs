@@ -55,7 +55,7 @@ async fn issue(args: IssueToken, output: Output) -> Result<(), CliError> {
     output.summary(value, &issued.token);
     if output == Output::Table {
         output::note(&format!(
-            "service token {id} acts as {identity} until {expires_at}; store it now, because it cannot be shown again"
+            "the service token with the ID {id} acts as {identity} until {expires_at}; store the token now, because it cannot be shown again"
         ));
     }
     Ok(())
