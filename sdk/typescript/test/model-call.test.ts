@@ -33,6 +33,19 @@ describe("modelCall", () => {
     assert.equal(await used(session), 0n);
   });
 
+  test("warns once about a model that is charged the fallback price", async (t) => {
+    const { mock } = t.mock.method(console, "warn", () => {});
+    const session = fixture.session();
+    const usage = { inputTokens: 10, outputTokens: 10 };
+    await (await session.modelCall("unsent", OPTIONS)).notStarted();
+    await (await session.modelCall("stated", OPTIONS)).done({ ...usage, statedCostNanos: 5 });
+    for (const model of [SONNET, "unlisted", "unlisted"]) {
+      await (await session.modelCall(model, OPTIONS)).done(usage);
+    }
+    assert.equal(mock.callCount(), 1);
+    assert.match(mock.calls[0]!.arguments[0], /unlisted is not in the price table/);
+  });
+
   test("charges the whole hold if the usage is unknown", async () => {
     const session = fixture.session();
     await (await session.modelCall(SONNET, OPTIONS)).interrupted(new TypeError("secret prompt"));

@@ -24,7 +24,7 @@ async function send(
   const modelCall = async (model: string, options: ModelCallOptions) => {
     hold = { model, ...options };
     return new ModelCall(model, options, {
-      verdict: { coveredInputTokens: 0, ...verdict } as Verdict,
+      verdict: { coveredInputTokens: 0, warnings: [], ...verdict } as Verdict,
       signal: new AbortController().signal,
       pollForHalt: () => () => {},
       settle: async (outcome) => void (report = outcome),

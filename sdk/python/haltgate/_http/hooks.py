@@ -25,7 +25,7 @@ from haltgate._models.providers import Provider, provider_with_id
 
 # The provider ID at each URL that the application has named, or `None` while metering is off.
 _named: dict[str, str | None] | None = None
-# The host of the OpenAI or Anthropic client whose retry loop this context is in.
+# The host of the provider's client whose retry loop this context is in.
 _sdk_host: ContextVar[str | None] = ContextVar("haltgate_sdk_host", default=None)
 
 
@@ -155,7 +155,7 @@ def _patch_method(cls: str, name: str, send: Callable[..., Any]) -> Callable[[Mo
 
 
 def _patch_sdk(module: ModuleType) -> None:
-    """Makes the SDKs of OpenAI and Anthropic raise a denial, instead of retrying and hiding it."""
+    """Makes an SDK that Stainless generated raise a denial, instead of retrying and hiding it."""
 
     def request(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         with _in_sdk(args[0]):
@@ -186,6 +186,9 @@ _PATCHES: dict[str, Callable[[ModuleType], None]] = {
     "dspy._vendor.lm15.transports": _patch_lm15,
     "openai._base_client": _patch_sdk,
     "anthropic._base_client": _patch_sdk,
+    "groq._base_client": _patch_sdk,
+    "cerebras.cloud.sdk._base_client": _patch_sdk,
+    "together._base_client": _patch_sdk,
     "urllib.request": _patch_method("AbstractHTTPHandler", "do_open", for_urllib.send_urllib),
     "http.client": _patch_method("HTTPConnection", "putrequest", unmetered.put_request),
     "websockets.client": _patch_method("ClientProtocol", "__init__", unmetered.open_websocket),

@@ -448,6 +448,18 @@ class ModelCall:
 
     def _report(self, allowed: CallRequest, error: BaseException | None) -> Request:
         outcome = self._outcome or self._usage_outcome(self._usage_so_far())
+        # The response can name another model or state its cost, and may then have a real price.
+        if (
+            self.verdict is not None
+            and "fallback_price" in self.verdict.warnings
+            and outcome.get("model") == self._held_model
+            and outcome.get("stated_cost_nanos") is None
+        ):
+            warn_once(
+                f"{self._held_model} is not in the price table for this provider, so Haltgate "
+                "charges the fallback price, which is deliberately high; to set its price, add it "
+                "to prices.model_prices in a guard"
+            )
         if isinstance(error, Exception) and "execution" not in outcome:
             # Only the type is reported, because a provider's message can quote the prompt.
             outcome = {**outcome, "ok": False, "error": type(error).__name__}

@@ -9,6 +9,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from decimal import Decimal
+from importlib import import_module
 from typing import Any
 
 import aiohttp
@@ -149,6 +150,32 @@ def test_charge_equals_the_bill_up_to_the_budget(
     assert Decimal(budget) * Decimal("0.7") < spent(run, budget) == bill(server, library)
     assert bill(server, library) <= Decimal(budget)
     assert "rain" in str(received)
+
+
+@pytest.mark.parametrize("name", ["groq", "cerebras.cloud.sdk", "together"])
+def test_provider_sdk_raises_the_denial(server: ModelServer, name: str) -> None:
+    sdk, url = import_module(name), "https://llm.example.com/groq"
+    client, async_client = (cls(api_key="k", base_url=url) for cls in (sdk.Client, sdk.AsyncClient))
+    with haltgate.run(budget_usd=1) as run:
+        client.chat.completions.create(**CHAT)
+    assert 0 < spent(run) == bill(server)
+    with haltgate.run(budget_usd="0.00001"):
+        with pytest.raises(haltgate.RunStopped):
+            client.chat.completions.create(**CHAT)
+        with pytest.raises(haltgate.RunStopped):
+            asyncio.run(async_client.chat.completions.create(**CHAT))
+
+
+def test_fallback_price_is_reported_once(
+    server: ModelServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    with haltgate.run() as run:
+        with run.model_call("unsent-model", input_tokens=10) as call:
+            call.not_started()
+        for model in LLAMA, "unlisted-model", "unlisted-model":
+            httpx.post(GROQ, json={**CHAT, "model": model})
+    warnings = [message for message in caplog.messages if "fallback price" in message]
+    assert [warning.split()[0] for warning in warnings] == ["unlisted-model"]
 
 
 @every_library

@@ -218,6 +218,19 @@ export class ModelCall {
 
   #settle(outcome: Json): Promise<void> {
     dropped.unregister(this);
+    // The response can name another model or state its cost, and may then have a real price.
+    if (
+      !this.#report &&
+      this.verdict.warnings.includes("fallback_price") &&
+      outcome.model === this.model &&
+      outcome.stated_cost_nanos === undefined
+    ) {
+      warnOnce(
+        `${this.model} is not in the price table for this provider, so Haltgate charges the ` +
+          "fallback price, which is deliberately high; to set its price, add it to " +
+          "prices.model_prices in a guard",
+      );
+    }
     return (this.#report ??= this.#hold.settle(outcome));
   }
 
