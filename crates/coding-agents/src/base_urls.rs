@@ -21,6 +21,11 @@ const KEY_VARIABLES: [(Family, &str); 4] = [
     (Family::Gemini, "GOOGLE_GENERATIVE_AI_API_KEY"),
 ];
 const PLACEHOLDER_KEY: &str = "provided-by-haltgate";
+/// The prefixes of variables such as `GROQ_BASE_URL` and `GROQ_API_BASE`, which providers' SDKs and
+/// LiteLLM read. A run leaves them unchanged, because the proxy may not know their clients' APIs.
+const OTHER_PROVIDER_PREFIXES: &str = "BASETEN CEREBRAS CODESTRAL COHERE DASHSCOPE DEEPINFRA DEEPSEEK \
+    FIREWORKS GROQ MINIMAX MISTRAL MOONSHOT NEBIUS NOVITA NVIDIA_NIM OPENROUTER PERPLEXITY SAMBANOVA \
+    TOGETHER TOGETHER_AI XAI ZAI";
 /// The hint for a server whose model calls are not counted.
 pub const COMPATIBLE_API_HINT: &str = "if the server has a compatible API, make the command use it through OPENAI_BASE_URL or ANTHROPIC_BASE_URL";
 
@@ -163,21 +168,19 @@ pub fn redirects(upstreams: &mut Upstreams, dir: &Path) -> Vec<BaseUrlVariable> 
     redirects
 }
 
-/// Warns about each base URL variable that is not redirected and leads past the proxy.
-///
-/// Most providers' SDKs read a variable like `GROQ_BASE_URL`, and LiteLLM reads one like
-/// `GROQ_API_BASE`. A redirect could break such a client, because the proxy may not know its API.
+/// Warns about each variable of [`OTHER_PROVIDER_PREFIXES`] whose URL bypasses the proxy.
 pub fn warn_about_unmetered_variables(upstreams: &Upstreams, dir: &Path) {
-    for provider in Provider::all() {
-        // The variables of a shared host, such as Vercel, are rarely meant for models.
-        if !provider.base_url_variables.is_empty() || provider.has_shared_hosts {
-            continue;
-        }
-        let prefix = provider.id.replace('-', "").to_uppercase();
+    for prefix in OTHER_PROVIDER_PREFIXES.split_whitespace() {
         for name in [format!("{prefix}_BASE_URL"), format!("{prefix}_API_BASE")] {
-            let url = variable(&name).or_else(|| Some(find_in_env_file(&name, dir)?.1));
-            if url.is_some_and(|url| !upstreams.is_intercepted(&url)) {
-                output::warning(&format!("model calls to the server in {name} are not counted"));
+            let exported = variable(&name).map(|url| ("the environment".to_owned(), url));
+            let in_file =
+                || find_in_env_file(&name, dir).map(|(file, url)| (file.display().to_string(), url));
+            if let Some((source, url)) = exported.or_else(in_file)
+                && !upstreams.is_intercepted(&url)
+            {
+                output::warning(&format!(
+                    "{source} sets {name}, and this run does not count the model calls that use it"
+                ));
                 output::hint(COMPATIBLE_API_HINT);
             }
         }
@@ -230,7 +233,7 @@ fn find_in_env_file(name: &str, dir: &Path) -> Option<(PathBuf, String)> {
             (key.trim().trim_start_matches("export ") == name).then_some(value)
         });
         let value = value?.split_whitespace().next()?.trim_matches(['"', '\'']);
-        (!value.is_empty()).then(|| (file, value.to_owned()))
+        (!value.is_empty() && !value.starts_with('#')).then(|| (file, value.to_owned()))
     })
 }
 

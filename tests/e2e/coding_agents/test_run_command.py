@@ -88,13 +88,15 @@ def test_summary_warns_about_unknown_models_and_unused_proxies(user: User) -> No
 
 
 @pytest.mark.parametrize("name", ["GROQ_BASE_URL", "XAI_API_BASE"])
-def test_variable_that_leads_past_the_proxy_is_reported_first(user: User, name: str) -> None:
-    warning = f"model calls to the server in {name} are not counted"
+def test_variable_that_bypasses_the_proxy_is_reported_first(user: User, name: str) -> None:
+    warning = f"sets {name}, and this run does not count"
 
     def warns(*options: str) -> bool:
         stderr = user.run("print('the command runs', file=sys.stderr)", *options).stderr
         return warning in stderr[: stderr.index("the command runs")]
 
+    (user.home / ".env").write_text(f"{name}= # optional")
+    assert not warns()
     (user.home / ".env").write_text(f"{name}=https://gateway.example/v1")
     assert warns()
     user.env[name] = "https://api.groq.com"

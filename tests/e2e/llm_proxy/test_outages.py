@@ -334,7 +334,7 @@ def test_waiting_approvals_do_not_delay_a_halt(site: Site) -> None:
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     site.cluster.put_guard(APPROVAL_GUARD)
-    # On a busy machine, an unoptimized node can read this many sessions so slowly that the proxy
+    # On a busy machine, an unoptimized node can read 1,100 sessions so slowly that the proxy
     # assumes an outage and cuts the waiting requests.
     proxy = site.proxy('stream_outage_timeout = "5m"')
     site.server.script = Reply("Paying.", [ToolCall("pay", {})], input_tokens=1, output_tokens=1)

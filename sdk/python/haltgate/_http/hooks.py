@@ -155,7 +155,7 @@ def _patch_method(cls: str, name: str, send: Callable[..., Any]) -> Callable[[Mo
 
 
 def _patch_sdk(module: ModuleType) -> None:
-    """Makes an SDK that Stainless generated raise a denial, instead of retrying and hiding it."""
+    """Makes a provider's SDK raise a denial, instead of retrying and hiding it."""
 
     def request(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         with _in_sdk(args[0]):

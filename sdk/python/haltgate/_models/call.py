@@ -438,7 +438,20 @@ class ModelCall:
                 warn_each_time(WHOLE_LIMIT_WARNING)
             elif usage.estimated and usage.output_tokens:
                 warn_once(ESTIMATE_WARNING)
+        if self.verdict is not None and "fallback_price" in self.verdict.warnings:
+            self._warn_about_fallback_price()
         return self._report(allowed, error)
+
+    def _warn_about_fallback_price(self) -> None:
+        outcome = self._outcome or self._usage_outcome(self._usage_so_far())
+        # The fallback price may not apply if the response names another model or states its cost.
+        is_same_model = (outcome.get("model") or "").startswith(self._held_model)
+        if is_same_model and outcome.get("stated_cost_nanos") is None:
+            warn_once(
+                f"{self._held_model} is not in the price table for this provider, so Haltgate "
+                "charges the fallback price, which is deliberately high; to set its price, add it "
+                "to prices.model_prices in the guard_file of init() or in the cluster's guard"
+            )
 
     def _usage_so_far(self) -> Usage:
         if self._current_usage:
@@ -448,18 +461,6 @@ class ModelCall:
 
     def _report(self, allowed: CallRequest, error: BaseException | None) -> Request:
         outcome = self._outcome or self._usage_outcome(self._usage_so_far())
-        # The response can name another model or state its cost, and may then have a real price.
-        if (
-            self.verdict is not None
-            and "fallback_price" in self.verdict.warnings
-            and outcome.get("model") == self._held_model
-            and outcome.get("stated_cost_nanos") is None
-        ):
-            warn_once(
-                f"{self._held_model} is not in the price table for this provider, so Haltgate "
-                "charges the fallback price, which is deliberately high; to set its price, add it "
-                "to prices.model_prices in a guard"
-            )
         if isinstance(error, Exception) and "execution" not in outcome:
             # Only the type is reported, because a provider's message can quote the prompt.
             outcome = {**outcome, "ok": False, "error": type(error).__name__}

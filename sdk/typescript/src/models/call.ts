@@ -218,17 +218,17 @@ export class ModelCall {
 
   #settle(outcome: Json): Promise<void> {
     dropped.unregister(this);
-    // The response can name another model or state its cost, and may then have a real price.
+    // The fallback price may not apply if the response names another model or states its cost.
     if (
       !this.#report &&
       this.verdict.warnings.includes("fallback_price") &&
-      outcome.model === this.model &&
+      String(outcome.model ?? "").startsWith(this.model) &&
       outcome.stated_cost_nanos === undefined
     ) {
       warnOnce(
         `${this.model} is not in the price table for this provider, so Haltgate charges the ` +
           "fallback price, which is deliberately high; to set its price, add it to " +
-          "prices.model_prices in a guard",
+          "prices.model_prices in the guardFile of init() or in the cluster's guard",
       );
     }
     return (this.#report ??= this.#hold.settle(outcome));
