@@ -196,7 +196,7 @@ resources:
 
 {{- /* The nodes' configuration file. It omits the namespaces, so adding one restarts no node. */ -}}
 {{- define "haltgate.nodeConfig" -}}
-{{ .Values.config | default "" }}
+{{ .Values.config | default "" | trimSuffix "\n" }}
 {{- if .Values.workloadIdentity.namespaces }}
 [[issuer_connections]]
 url = "https://kubernetes.default.svc/openid/v1/jwks"
