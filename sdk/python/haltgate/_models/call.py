@@ -207,8 +207,12 @@ class ModelCall:
 
     def _abandon(self, error: BaseException | None = None) -> None:
         """Reports the call in the background, for callers that cannot wait."""
-        if report := self._take_report(error):
-            self._session._transport._outbox.put(report)
+        if not (allowed := self._allowed):
+            return
+        outbox = self._session._transport._outbox
+        with outbox.preparing_outcome(allowed.session_id):
+            if report := self._take_report(error):
+                outbox.put(report)
 
     def _continue_in_background(self, request: Any) -> None:
         """Lets a halt or a shutdown cut a request whose caller has stopped waiting."""

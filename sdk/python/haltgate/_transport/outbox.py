@@ -17,6 +17,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
@@ -127,6 +128,18 @@ class Outbox:
                 self._schedule(report, delay)
         return report
 
+    @contextmanager
+    def preparing_outcome(self, session_id: str) -> Iterator[None]:
+        """Makes `flush` and the session's end wait for a block that may queue an outcome."""
+        with self._condition:
+            self._outcomes[session_id] += 1
+        try:
+            yield
+        finally:
+            with self._condition:
+                self._remove_outcome(session_id)
+                self._condition.notify_all()
+
     def withdraw(self, report: Report) -> bool:
         """Cancels a report, or returns `False` if the cluster may already have received it."""
         report.request.is_abandoned = True
@@ -165,7 +178,7 @@ class Outbox:
     def _drain(self, deadline: Callable[[], float]) -> None:
         while (seconds_left := deadline() - time.monotonic()) > 0:
             with self._condition:
-                if not self._queue and not self._sending:
+                if not (self._queue or self._sending or self._outcomes):
                     return
                 # There are no workers if threads cannot be started, as during interpreter shutdown.
                 report = None if self._workers else self._take_due()
@@ -221,12 +234,16 @@ class Outbox:
                 report.retry_delay = min(_MAX_RETRY_DELAY, report.retry_delay * 2)
                 self._schedule(report, report.retry_delay)
             elif not report.is_end:
-                self._outcomes[report.session] -= 1
-                if not self._outcomes[report.session]:
-                    del self._outcomes[report.session]
-                    if end := self._held_ends.pop(report.session, None):
-                        self._schedule(end, 0.0)
+                self._remove_outcome(report.session)
             self._condition.notify_all()
+
+    def _remove_outcome(self, session_id: str) -> None:
+        """Queues the session's end request after its last outcome. The caller holds the lock."""
+        self._outcomes[session_id] -= 1
+        if not self._outcomes[session_id]:
+            del self._outcomes[session_id]
+            if end := self._held_ends.pop(session_id, None):
+                self._schedule(end, 0.0)
 
     def _try_send(self, report: Report) -> bool:
         """Sends a report, and returns `False` if it must be sent again later."""

@@ -17,7 +17,7 @@ from fake_node import FakeNode, problem_response, verdict_response
 from google import genai
 from support.model_server import ModelServer, Reply, ToolCall
 
-from haltgate import Denied, Haltgate, RunStopped, Session, Unavailable
+from haltgate import Denied, Haltgate, RunStopped, Session, Unavailable, Usage
 
 pytestmark = pytest.mark.suite("python", environment="providers")
 
@@ -164,6 +164,27 @@ def test_nothing_is_sent_without_a_verdict(
     with pytest.raises(Unavailable):
         run("anthropic", session.wrap(new_client("anthropic", server.url)), False)
     assert server.requests == []
+
+
+def test_close_waits_for_a_report_that_another_thread_is_preparing(
+    node: FakeNode, client: Haltgate
+) -> None:
+    is_preparing, is_closed = threading.Event(), threading.Event()
+
+    def slow_usage() -> Usage:
+        is_preparing.set()
+        is_closed.wait(0.2)
+        return Usage(1, 1)
+
+    call = client.session().model_call("m", input_tokens=1, max_output_tokens=10).__enter__()
+    call._current_usage = slow_usage
+    # The thread that receives a halt does this when it cuts a stream.
+    threading.Thread(target=call._abandon).start()
+    assert is_preparing.wait(30)
+    client.close(30)
+    reports = len(node.outcomes)
+    is_closed.set()
+    assert reports == 1
 
 
 @both_modes
