@@ -210,6 +210,7 @@ class ModelCall:
         if not (allowed := self._allowed):
             return
         outbox = self._session._transport._outbox
+        # Once the report is taken, other threads may finish the call and close the client.
         with outbox.preparing_outcome(allowed.session_id):
             if report := self._take_report(error):
                 outbox.put(report)

@@ -85,6 +85,8 @@ class Outbox:
         # The number of undelivered outcomes of each session, and the end requests that await them.
         self._outcomes: Counter[str] = Counter()
         self._held_ends: dict[str, Report] = {}
+        # The session ID of each outcome that a thread is about to queue.
+        self._preparing: dict[object, str] = {}
         self._sending = self._workers = 0
         self._answered_at = 0.0
         self._condition = threading.Condition()
@@ -119,7 +121,7 @@ class Outbox:
         with self._condition:
             if len(self._queue) >= _MAX_REPORTS:
                 log.warning("dropping the report %s: too many reports are queued", request.path)
-            elif report.is_end and self._outcomes[report.session]:
+            elif report.is_end and self.has_outcomes(report.session):
                 self._held_ends[report.session] = report
                 self.retry_now(report.session)
             else:
@@ -130,14 +132,15 @@ class Outbox:
 
     @contextmanager
     def preparing_outcome(self, session_id: str) -> Iterator[None]:
-        """Makes `flush` and the session's end wait for a block that may queue an outcome."""
-        with self._condition:
-            self._outcomes[session_id] += 1
+        """Delays `flush` and the session's end request until the `with` block exits."""
+        key = object()
         try:
+            self._preparing[key] = session_id
             yield
         finally:
+            self._preparing.pop(key, None)
             with self._condition:
-                self._remove_outcome(session_id)
+                self._release_end(session_id)
                 self._condition.notify_all()
 
     def withdraw(self, report: Report) -> bool:
@@ -153,7 +156,7 @@ class Outbox:
 
     def has_outcomes(self, session_id: str) -> bool:
         """Returns whether any outcome of a session has not been delivered yet."""
-        return session_id in self._outcomes
+        return session_id in self._preparing.values() or session_id in self._outcomes
 
     def retry_now(self, session_id: str | None = None) -> None:
         """Cancels the delays before the next attempts, for one session or for all."""
@@ -178,7 +181,7 @@ class Outbox:
     def _drain(self, deadline: Callable[[], float]) -> None:
         while (seconds_left := deadline() - time.monotonic()) > 0:
             with self._condition:
-                if not (self._queue or self._sending or self._outcomes):
+                if not (self._queue or self._sending or self._preparing or self._held_ends):
                     return
                 # There are no workers if threads cannot be started, as during interpreter shutdown.
                 report = None if self._workers else self._take_due()
@@ -186,7 +189,7 @@ class Outbox:
                     self._condition.wait(seconds_left if self._workers else 0.05)
                     continue
             self._deliver(report)
-        if unsent := len(self._queue) + self._sending + len(self._held_ends):
+        if unsent := len(self._preparing) + len(self._queue) + self._sending + len(self._held_ends):
             log.warning("%d report(s) have not been sent yet", unsent)
 
     def _schedule(self, report: Report, delay: float) -> None:
@@ -234,16 +237,16 @@ class Outbox:
                 report.retry_delay = min(_MAX_RETRY_DELAY, report.retry_delay * 2)
                 self._schedule(report, report.retry_delay)
             elif not report.is_end:
-                self._remove_outcome(report.session)
+                self._outcomes[report.session] -= 1
+                if not self._outcomes[report.session]:
+                    del self._outcomes[report.session]
+                    self._release_end(report.session)
             self._condition.notify_all()
 
-    def _remove_outcome(self, session_id: str) -> None:
-        """Queues the session's end request after its last outcome. The caller holds the lock."""
-        self._outcomes[session_id] -= 1
-        if not self._outcomes[session_id]:
-            del self._outcomes[session_id]
-            if end := self._held_ends.pop(session_id, None):
-                self._schedule(end, 0.0)
+    def _release_end(self, session_id: str) -> None:
+        """Queues a held end request if no outcome remains. The caller holds the lock."""
+        if not self.has_outcomes(session_id) and (end := self._held_ends.pop(session_id, None)):
+            self._schedule(end, 0.0)
 
     def _try_send(self, report: Report) -> bool:
         """Sends a report, and returns `False` if it must be sent again later."""

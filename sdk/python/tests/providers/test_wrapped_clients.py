@@ -182,9 +182,9 @@ def test_close_waits_for_a_report_that_another_thread_is_preparing(
     threading.Thread(target=call._abandon).start()
     assert is_preparing.wait(30)
     client.close(30)
-    reports = len(node.outcomes)
+    report_count = len(node.outcomes)
     is_closed.set()
-    assert reports == 1
+    assert report_count == 1
 
 
 @both_modes
