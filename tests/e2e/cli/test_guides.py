@@ -114,6 +114,13 @@ def test_page_shows_the_real_output(page: Path, shell: Shell) -> None:
         page.write_text(shell.with_real_ids(updated))
 
 
+def test_earlier_id_in_an_omitted_line_is_ignored(shell: Shell) -> None:
+    url = "http://127.0.0.1"
+    shell.check("provider", f"{url}:8099\n", f"{url}:1\n")
+    shell.check("proxy", f"...\n{url}:4000\n", f"upstream {url}:1\n{url}:2\n")
+    assert shell.with_real_ids(f"{url}:4000") == f"{url}:2"
+
+
 @pytest.fixture
 def shell(tmp_path: Path) -> Iterator[Shell]:
     shell = Shell(tmp_path)
@@ -199,7 +206,10 @@ class Shell:
 
     def check(self, command: str, expected: str, output: str) -> str:
         """Compares the output with the page, and records the real IDs for later commands."""
-        for shown, real in zip(ID.findall(expected), ID.findall(output), strict=False):
+        # Lines that the page omits can repeat an earlier ID, such as the URL of a proxy's upstream.
+        omitted = {real for shown, real in self.ids.items() if shown not in expected}
+        real_ids = [real for real in ID.findall(output) if real not in omitted]
+        for shown, real in zip(ID.findall(expected), real_ids, strict=False):
             self.ids.setdefault(shown, real)
         if matches(expected, output):
             return expected
