@@ -215,6 +215,36 @@ def test_unreferenced_session_stops_its_watcher(node: FakeNode, client: Haltgate
     until(lambda: not watcher.is_alive())
 
 
+DROP_MODEL_CALLS = """
+import faulthandler, gc, sys
+from haltgate import Haltgate
+client = Haltgate(sys.argv[1], api_key="hg_test", ca=sys.argv[2], timeout=30)
+session = client.session()
+gc.freeze()
+for allocations in range(1, 101):
+    faulthandler.dump_traceback_later(60, exit=True)
+    gc.disable()
+    gc.collect()
+    plain, cyclic = [
+        session.model_call("m", input_tokens=1, max_output_tokens=1).__enter__() for _ in range(2)
+    ]
+    cyclic.cycle = cyclic
+    del cyclic
+    # Each round collects `cyclic` at a later point in the report of `plain`.
+    gc.set_threshold(gc.get_count()[0] + allocations)
+    gc.enable()
+    del plain
+    gc.collect()
+    client.close(30)
+    assert not client._outbox.has_outcomes(session.id)
+"""
+
+
+def test_garbage_collection_can_report_a_call_during_another_report(node: FakeNode) -> None:
+    subprocess.run([sys.executable, "-c", DROP_MODEL_CALLS, node.url, node.ca], check=True)
+    assert len(node.outcomes) == 200
+
+
 def test_denied_survives_pickling() -> None:
     denied = Denied("no", reason="policy:no", model_message="Do not.", verdict=None)
     copy = pickle.loads(pickle.dumps(denied))

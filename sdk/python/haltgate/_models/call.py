@@ -521,12 +521,18 @@ class HoldRenewer:
             self._interval = min(self._interval, ttl / 4)
             self._due = min(self._due, monotonic() + self._interval)
             self._condition.notify()
-            if not self._is_running:
-                try:
-                    threading.Thread(target=self._run, name="haltgate-holds", daemon=True).start()
-                    self._is_running = True
-                except RuntimeError as error:
-                    log.warning("cannot start a thread to renew holds: %s", error)
+            if self._is_running:
+                return
+            thread = threading.Thread(target=self._run, name="haltgate-holds", daemon=True)
+            self._is_running = True
+        # `start` waits for the new thread, on which garbage collection may need the lock.
+        try:
+            thread.start()
+        except RuntimeError as error:
+            log.warning("cannot start a thread to renew holds: %s", error)
+        finally:
+            if thread.ident is None:
+                self._is_running = False
 
     def discard(self, call: ModelCall) -> None:
         _open_call_ids.pop(call.id, None)

@@ -89,7 +89,9 @@ class Transport:
     def _outbox(self) -> Outbox:
         with self._outbox_lock:
             if self._lazy_outbox is None:
-                self._lazy_outbox = Outbox(self._send, self._journal, self._worker_idle_time)
+                outbox = Outbox(self._send, self._journal, self._worker_idle_time)
+                # Garbage collection may have reported a call meanwhile, which created an outbox.
+                self._lazy_outbox = self._lazy_outbox or outbox
                 # A multiprocessing child exits without running atexit handlers.
                 multiprocessing: Any = sys.modules.get("multiprocessing")
                 if multiprocessing and multiprocessing.parent_process():

@@ -5,6 +5,10 @@ threads. An optional `Journal` stores unsent reports on disk, so that they survi
 
 A report tells the cluster whether an allowed tool call succeeded and what it cost. In this module,
 the term also covers a request to end a session.
+
+Garbage collection reports dropped calls, so `Outbox.put` can interrupt almost any code on any
+thread. Code that holds a lock must therefore neither start a thread nor log, because both wait
+for other threads.
 """
 
 from __future__ import annotations
@@ -15,12 +19,12 @@ import json
 import os
 import threading
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from haltgate._transport.client_logic import TEMPORARY_REASONS
 from haltgate._transport.http import Request, StrPath, log
@@ -79,15 +83,16 @@ class Outbox:
         self, send: Callable[[Request], object], journal: StrPath | None, idle_time: float = 0.0
     ) -> None:
         self._send, self._idle_time = send, idle_time
-        # A heap of reports, ordered by the time of their next attempt and then by arrival.
-        self._queue: list[tuple[float, int, Report]] = []
+        # A heap of entries `[time of the next attempt, arrival number, report]`.
+        self._queue: list[list[Any]] = []
         self._arrivals = itertools.count()
         # The number of undelivered outcomes of each session, and the end requests that await them.
-        self._outcomes: Counter[str] = Counter()
+        self._outcomes: dict[str, int] = defaultdict(int)
         self._held_ends: dict[str, Report] = {}
         # The session ID of each outcome that a thread is about to queue.
         self._preparing: dict[object, str] = {}
-        self._sending = self._workers = 0
+        self._sending = 0
+        self._workers: set[threading.Thread] = set()
         self._answered_at = 0.0
         self._condition = threading.Condition()
         self._journal = Journal(Path(journal)) if journal else None
@@ -118,10 +123,11 @@ class Outbox:
         report = Report(request, time.monotonic())
         if repeat:
             report.repeat_until = report.queued_at + _IN_FLIGHT_TIMEOUT
-        with self._condition:
-            if len(self._queue) >= _MAX_REPORTS:
-                log.warning("dropping the report %s: too many reports are queued", request.path)
-            elif report.is_end and self.has_outcomes(report.session):
+        if len(self._queue) >= _MAX_REPORTS:
+            log.warning("dropping the report %s: too many reports are queued", request.path)
+            return report
+        with self._changing_queue():
+            if report.is_end and self.has_outcomes(report.session):
                 self._held_ends[report.session] = report
                 self.retry_now(report.session)
             else:
@@ -139,9 +145,8 @@ class Outbox:
             yield
         finally:
             self._preparing.pop(key, None)
-            with self._condition:
+            with self._changing_queue():
                 self._release_end(session_id)
-                self._condition.notify_all()
 
     def withdraw(self, report: Report) -> bool:
         """Cancels a report, or returns `False` if the cluster may already have received it."""
@@ -161,10 +166,11 @@ class Outbox:
     def retry_now(self, session_id: str | None = None) -> None:
         """Cancels the delays before the next attempts, for one session or for all."""
         with self._condition:
-            for index, (_, arrival, report) in enumerate(self._queue):
+            for entry in self._queue.copy():
+                report = entry[2]
                 if session_id in (None, report.session):
                     report.retry_delay = _MIN_RETRY_DELAY
-                    self._queue[index] = 0.0, arrival, report
+                    entry[0] = 0.0
             heapq.heapify(self._queue)
             self._condition.notify_all()
 
@@ -192,37 +198,52 @@ class Outbox:
         if unsent := len(self._preparing) + len(self._queue) + self._sending + len(self._held_ends):
             log.warning("%d report(s) have not been sent yet", unsent)
 
+    @contextmanager
+    def _changing_queue(self) -> Iterator[None]:
+        """Holds the lock for the block, and then makes sure that the queue has enough workers."""
+        with self._condition:
+            yield
+            self._condition.notify_all()
+            if len(self._workers) >= min(_MAX_WORKERS, len(self._queue) + self._sending):
+                return
+            worker = threading.Thread(target=self._work, name="haltgate-outbox", daemon=True)
+            self._workers.add(worker)
+        try:
+            worker.start()
+        except RuntimeError as error:
+            # The tool has already run, so its caller must still receive the result.
+            log.debug("cannot start a thread to send reports: %s", error)
+        finally:
+            if worker.ident is None:
+                with self._condition:
+                    self._workers.discard(worker)
+                    self._condition.notify_all()
+
     def _schedule(self, report: Report, delay: float) -> None:
-        """Queues a report and makes sure that a worker will send it. The caller holds the lock."""
-        heapq.heappush(self._queue, (time.monotonic() + delay, next(self._arrivals), report))
-        self._condition.notify_all()
-        if self._workers < min(_MAX_WORKERS, len(self._queue) + self._sending):
-            try:
-                threading.Thread(target=self._work, name="haltgate-outbox", daemon=True).start()
-                self._workers += 1
-            except RuntimeError as error:
-                # The tool has already run, so its caller must still receive the result.
-                log.debug("cannot start a thread to send %s: %s", report.request.path, error)
+        """Queues a report. The caller is in `_changing_queue`."""
+        heapq.heappush(self._queue, [time.monotonic() + delay, next(self._arrivals), report])
 
     def _take_due(self) -> Report | None:
         """Removes the next report if its delay has passed. The caller holds the lock."""
         if not self._queue or self._queue[0][0] > time.monotonic():
             return None
         self._sending += 1
-        return heapq.heappop(self._queue)[2]
+        report: Report = heapq.heappop(self._queue)[2]
+        return report
 
     def _work(self) -> None:
         """Sends reports until the queue is empty. Each worker thread runs this method."""
+        worker = threading.current_thread()
         while True:
             with self._condition:
                 while not (report := self._take_due()):
                     if self._queue:
                         self._condition.wait(self._queue[0][0] - time.monotonic())
                         continue
-                    if self._workers == 1 and self._idle_time:
+                    if len(self._workers) == 1 and self._idle_time:
                         self._condition.wait(self._idle_time)
                     if not self._queue:
-                        self._workers -= 1
+                        self._workers.discard(worker)
                         return
             self._deliver(report)
 
@@ -231,20 +252,20 @@ class Outbox:
         is_finished = report.is_withdrawn or self._try_send(report)
         if is_finished and self._journal and not report.is_withdrawn:
             self._journal.record(_journal_key(report.request), None)
-        with self._condition:
+        session_id = report.session
+        with self._changing_queue():
             self._sending -= 1
             if not is_finished:
                 report.retry_delay = min(_MAX_RETRY_DELAY, report.retry_delay * 2)
                 self._schedule(report, report.retry_delay)
             elif not report.is_end:
-                self._outcomes[report.session] -= 1
-                if not self._outcomes[report.session]:
-                    del self._outcomes[report.session]
-                    self._release_end(report.session)
-            self._condition.notify_all()
+                self._outcomes[session_id] -= 1
+                if not self._outcomes[session_id]:
+                    del self._outcomes[session_id]
+                    self._release_end(session_id)
 
     def _release_end(self, session_id: str) -> None:
-        """Queues a held end request if no outcome remains. The caller holds the lock."""
+        """Queues a held end request if no outcome remains. The caller is in `_changing_queue`."""
         if not self.has_outcomes(session_id) and (end := self._held_ends.pop(session_id, None)):
             self._schedule(end, 0.0)
 
@@ -314,16 +335,16 @@ class Journal:
 
     def record(self, key: str, body: str | None) -> None:
         """Stores the request for `key`, or removes it if `body` is `None`."""
-        with self._write_lock:
-            (self._unsent.discard if body is None else self._unsent.add)(key)
-            try:
+        try:
+            with self._write_lock:
+                (self._unsent.discard if body is None else self._unsent.add)(key)
                 if self._unsent:
                     # The newline comes first in case a full disk truncated the previous line.
                     self._file.write(b"\n" + json.dumps([key, body]).encode())
                 else:
                     self._file.truncate(0)
-            except OSError as error:
-                log.warning("cannot write the journal, so a crash would lose reports: %s", error)
+        except OSError as error:
+            log.warning("cannot write the journal, so a crash would lose reports: %s", error)
 
     def recover(self) -> Iterator[Request]:
         """Yields the unsent reports of processes that have exited, and deletes their files."""
