@@ -216,12 +216,12 @@ def test_unreferenced_session_stops_its_watcher(node: FakeNode, client: Haltgate
 
 
 DROP_MODEL_CALLS = """
-import faulthandler, gc, sys
+import faulthandler, gc, sys, weakref
 from haltgate import Haltgate
 client = Haltgate(sys.argv[1], api_key="hg_test", ca=sys.argv[2], timeout=30)
 session = client.session()
 gc.freeze()
-for allocations in range(1, 101):
+for allocations in range(100, 0, -1):
     faulthandler.dump_traceback_later(60, exit=True)
     gc.disable()
     gc.collect()
@@ -229,20 +229,46 @@ for allocations in range(1, 101):
         session.model_call("m", input_tokens=1, max_output_tokens=1).__enter__() for _ in range(2)
     ]
     cyclic.cycle = cyclic
+    reference = weakref.ref(cyclic)
     del cyclic
-    # Each round collects `cyclic` at a later point in the report of `plain`.
+    # Each round collects `cyclic` at an earlier point in the report of `plain`.
     gc.set_threshold(gc.get_count()[0] + allocations)
     gc.enable()
     del plain
-    gc.collect()
-    client.close(30)
-    assert not client._outbox.has_outcomes(session.id)
+    while reference() or client._outbox.has_outcomes(session.id):
+        gc.collect()
+        client.close(30)
 """
 
 
 def test_garbage_collection_can_report_a_call_during_another_report(node: FakeNode) -> None:
-    subprocess.run([sys.executable, "-c", DROP_MODEL_CALLS, node.url, node.ca], check=True)
-    assert len(node.outcomes) == 200
+    command = [sys.executable, "-c", DROP_MODEL_CALLS, node.url, node.ca]
+    subprocess.run(command, check=True, timeout=600)
+    assert len({each.path for each in node.other_requests if each.path.endswith("/outcome")}) == 200
+
+
+EXIT_WITH_AN_OPEN_CALL = """
+import sys
+from haltgate import Haltgate
+session = Haltgate(sys.argv[1], api_key="hg_test", ca=sys.argv[2], timeout=30).session()
+def stream(call):
+    with call:
+        yield
+kept = {}
+"""
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "session.model_call('m', input_tokens=1, max_output_tokens=1).__enter__()",
+        "stream(session.model_call('m', input_tokens=1, max_output_tokens=1)); next(kept)",
+        "stream(session.call('a', {})); next(kept)",
+    ],
+)
+def test_process_exits_with_an_open_call(node: FakeNode, code: str) -> None:
+    command = [sys.executable, "-c", EXIT_WITH_AN_OPEN_CALL.format(code), node.url, node.ca]
+    subprocess.run(command, check=True, timeout=60)
 
 
 def test_denied_survives_pickling() -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import random
 import re
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
@@ -207,7 +208,9 @@ class ModelCall:
 
     def _abandon(self, error: BaseException | None = None) -> None:
         """Reports the call in the background, for callers that cannot wait."""
-        if not (allowed := self._allowed):
+        # While the interpreter is finalizing, no thread can send a report or release a lock. The
+        # cluster then charges the call when its hold expires.
+        if not (allowed := self._allowed) or sys.is_finalizing():
             return
         outbox = self._session._transport._outbox
         # Once the report is taken, other threads may finish the call and close the client.
@@ -521,22 +524,27 @@ class HoldRenewer:
             self._interval = min(self._interval, ttl / 4)
             self._due = min(self._due, monotonic() + self._interval)
             self._condition.notify()
-            if self._is_running:
-                return
-            thread = threading.Thread(target=self._run, name="haltgate-holds", daemon=True)
-            self._is_running = True
-        # `start` waits for the new thread, on which garbage collection may need the lock.
+        self._start_thread_if_needed()
+
+    def _start_thread_if_needed(self) -> None:
+        thread = None
         try:
+            with self._condition:
+                if self._is_running:
+                    return
+                thread = threading.Thread(target=self._run, name="haltgate-holds", daemon=True)
+                self._is_running = True
+            # `start` waits for the new thread, and a finalizer on that thread may need the lock.
             thread.start()
         except RuntimeError as error:
             log.warning("cannot start a thread to renew holds: %s", error)
         finally:
-            if thread.ident is None:
+            if thread and not thread.ident:
                 self._is_running = False
 
     def discard(self, call: ModelCall) -> None:
         _open_call_ids.pop(call.id, None)
-        if self._pid == os.getpid():
+        if self._pid == os.getpid() and not sys.is_finalizing():
             with self._condition:
                 self._calls.pop(call.id, None)
                 self._condition.notify()

@@ -82,7 +82,7 @@ class Transport:
         # The stream's threads keep it alive, and it keeps this object alive.
         self._events: weakref.ref[EventStream] | None = None
         self._events_lock = threading.RLock()
-        # The lock is reentrant because a signal handler may report an outcome.
+        # The lock is reentrant because a signal handler or a finalizer may report an outcome.
         self._outbox_lock = threading.RLock()
 
     @property
@@ -90,7 +90,7 @@ class Transport:
         with self._outbox_lock:
             if self._lazy_outbox is None:
                 outbox = Outbox(self._send, self._journal, self._worker_idle_time)
-                # Garbage collection may have reported a call meanwhile, which created an outbox.
+                # A finalizer may have created an outbox meanwhile.
                 self._lazy_outbox = self._lazy_outbox or outbox
                 # A multiprocessing child exits without running atexit handlers.
                 multiprocessing: Any = sys.modules.get("multiprocessing")

@@ -8,6 +8,7 @@ request waits for a probe, so an unreachable leader causes no delay.
 
 from __future__ import annotations
 
+import sys
 import threading
 from contextlib import closing, suppress
 from time import monotonic
@@ -37,7 +38,7 @@ class LeaderSearch:
 
     def observe(self, response: Response) -> None:
         """Starts a search if a follower sent `response` and a search is due."""
-        if not response.not_leader:
+        if not response.not_leader or sys.is_finalizing():
             return
         if monotonic() >= self._window_end:
             self._hints, self._window_end = 0, monotonic() + _HINT_WINDOW

@@ -13,6 +13,7 @@ import ipaddress
 import os
 import selectors
 import socket
+import sys
 import threading
 import time
 from contextlib import ExitStack, suppress
@@ -113,7 +114,7 @@ class Route:
             known = [address for address in self._addresses if address in found]
             self._addresses = known + [address for address in found if address not in known]
 
-        if _parse_ip(self._first_hop[0]):
+        if _parse_ip(self._first_hop[0]) or sys.is_finalizing():
             look_up()
         else:
             # A lookup has no timeout, so it runs on a thread. A late result serves the next call.

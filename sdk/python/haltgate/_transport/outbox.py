@@ -7,8 +7,8 @@ A report tells the cluster whether an allowed tool call succeeded and what it co
 the term also covers a request to end a session.
 
 Garbage collection reports dropped calls, so `Outbox.put` can interrupt almost any code on any
-thread. Code that holds a lock must therefore neither start a thread nor log, because both wait
-for other threads.
+thread. Code that holds one of this module's locks must therefore neither start a thread nor log,
+because both wait for other threads.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import heapq
 import itertools
 import json
 import os
+import sys
 import threading
 import time
 from collections import defaultdict
@@ -87,6 +88,7 @@ class Outbox:
         self._queue: list[list[Any]] = []
         self._arrivals = itertools.count()
         # The number of undelivered outcomes of each session, and the end requests that await them.
+        # Unlike `Counter`, `defaultdict` runs no Python code that a finalizer could interrupt.
         self._outcomes: dict[str, int] = defaultdict(int)
         self._held_ends: dict[str, Report] = {}
         # The session ID of each outcome that a thread is about to queue.
@@ -126,7 +128,7 @@ class Outbox:
         if len(self._queue) >= _MAX_REPORTS:
             log.warning("dropping the report %s: too many reports are queued", request.path)
             return report
-        with self._changing_queue():
+        with self._condition:
             if report.is_end and self.has_outcomes(report.session):
                 self._held_ends[report.session] = report
                 self.retry_now(report.session)
@@ -134,6 +136,7 @@ class Outbox:
                 if not report.is_end:
                     self._outcomes[report.session] += 1
                 self._schedule(report, delay)
+        self._start_worker_if_needed()
         return report
 
     @contextmanager
@@ -145,8 +148,10 @@ class Outbox:
             yield
         finally:
             self._preparing.pop(key, None)
-            with self._changing_queue():
+            with self._condition:
                 self._release_end(session_id)
+                self._condition.notify_all()
+            self._start_worker_if_needed()
 
     def withdraw(self, report: Report) -> bool:
         """Cancels a report, or returns `False` if the cluster may already have received it."""
@@ -166,6 +171,7 @@ class Outbox:
     def retry_now(self, session_id: str | None = None) -> None:
         """Cancels the delays before the next attempts, for one session or for all."""
         with self._condition:
+            # A finalizer can reorder the heap during this loop, so entries are changed in place.
             for entry in self._queue.copy():
                 report = entry[2]
                 if session_id in (None, report.session):
@@ -190,38 +196,39 @@ class Outbox:
                 if not (self._queue or self._sending or self._preparing or self._held_ends):
                     return
                 # There are no workers if threads cannot be started, as during interpreter shutdown.
-                report = None if self._workers else self._take_due()
+                has_workers = any(worker.ident for worker in self._workers.copy())
+                report = None if has_workers else self._take_due()
                 if not report:
-                    self._condition.wait(seconds_left if self._workers else 0.05)
+                    self._condition.wait(seconds_left if has_workers else 0.05)
                     continue
             self._deliver(report)
         if unsent := len(self._preparing) + len(self._queue) + self._sending + len(self._held_ends):
             log.warning("%d report(s) have not been sent yet", unsent)
 
-    @contextmanager
-    def _changing_queue(self) -> Iterator[None]:
-        """Holds the lock for the block, and then makes sure that the queue has enough workers."""
-        with self._condition:
-            yield
-            self._condition.notify_all()
-            if len(self._workers) >= min(_MAX_WORKERS, len(self._queue) + self._sending):
-                return
-            worker = threading.Thread(target=self._work, name="haltgate-outbox", daemon=True)
-            self._workers.add(worker)
+    def _start_worker_if_needed(self) -> None:
+        """Starts a worker if reports outnumber workers. The caller must not hold the lock."""
+        worker = None
         try:
+            with self._condition:
+                needed = min(_MAX_WORKERS, len(self._queue) + self._sending)
+                # While the interpreter is finalizing, `start` would wait forever.
+                if len(self._workers) >= needed or sys.is_finalizing():
+                    return
+                worker = threading.Thread(target=self._work, name="haltgate-outbox", daemon=True)
+                self._workers.add(worker)
             worker.start()
         except RuntimeError as error:
             # The tool has already run, so its caller must still receive the result.
             log.debug("cannot start a thread to send reports: %s", error)
         finally:
-            if worker.ident is None:
-                with self._condition:
-                    self._workers.discard(worker)
-                    self._condition.notify_all()
+            # A thread has no ID if an error or an interrupt kept it from starting.
+            if worker and not worker.ident:
+                self._workers.discard(worker)
 
     def _schedule(self, report: Report, delay: float) -> None:
-        """Queues a report. The caller is in `_changing_queue`."""
+        """Queues a report. The caller holds the lock."""
         heapq.heappush(self._queue, [time.monotonic() + delay, next(self._arrivals), report])
+        self._condition.notify_all()
 
     def _take_due(self) -> Report | None:
         """Removes the next report if its delay has passed. The caller holds the lock."""
@@ -253,7 +260,7 @@ class Outbox:
         if is_finished and self._journal and not report.is_withdrawn:
             self._journal.record(_journal_key(report.request), None)
         session_id = report.session
-        with self._changing_queue():
+        with self._condition:
             self._sending -= 1
             if not is_finished:
                 report.retry_delay = min(_MAX_RETRY_DELAY, report.retry_delay * 2)
@@ -263,9 +270,11 @@ class Outbox:
                 if not self._outcomes[session_id]:
                     del self._outcomes[session_id]
                     self._release_end(session_id)
+            self._condition.notify_all()
+        self._start_worker_if_needed()
 
     def _release_end(self, session_id: str) -> None:
-        """Queues a held end request if no outcome remains. The caller is in `_changing_queue`."""
+        """Queues a held end request if no outcome remains. The caller holds the lock."""
         if not self.has_outcomes(session_id) and (end := self._held_ends.pop(session_id, None)):
             self._schedule(end, 0.0)
 
