@@ -242,7 +242,7 @@ for allocations in range(100, 0, -1):
 
 
 def test_garbage_collection_can_report_a_call_during_another_report(node: FakeNode) -> None:
-    command = [sys.executable, "-c", DROP_MODEL_CALLS, node.url, node.ca]
+    command = [sys.executable, "-c", DROP_MODEL_CALLS, node.url, str(node.ca)]
     subprocess.run(command, check=True, timeout=600)
     assert len({each.path for each in node.other_requests if each.path.endswith("/outcome")}) == 200
 
@@ -267,7 +267,7 @@ kept = {}
     ],
 )
 def test_process_exits_with_an_open_call(node: FakeNode, code: str) -> None:
-    command = [sys.executable, "-c", EXIT_WITH_AN_OPEN_CALL.format(code), node.url, node.ca]
+    command = [sys.executable, "-c", EXIT_WITH_AN_OPEN_CALL.format(code), node.url, str(node.ca)]
     subprocess.run(command, check=True, timeout=60)
 
 
