@@ -10,7 +10,8 @@ RUNBOOK = "docs/runbooks/restore-kubernetes.md"
 
 
 def lose_all_volumes(release):
-    release.run("kubectl delete pvc,pod -l app.kubernetes.io/component=node")
+    # kubectl can wait forever if the StatefulSet recreates an object with the same name.
+    release.run("kubectl delete --wait=false pvc,pod -l app.kubernetes.io/component=node")
     release.wait_for_log("deploy/haltgate-controller", "all nodes have lost their data")
     release.wait_for_log("haltgate-1", RUNBOOK)
     assert not release.get("statefulset/haltgate")["status"].get("readyReplicas")

@@ -12,8 +12,9 @@ import json
 import os
 import re
 import signal
+import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -193,7 +194,10 @@ def approval_node(dev_node: DevNode) -> DevNode:
     """Returns the node with the approval rules in place and no pending approval requests."""
     dev_node.put_guard(RULES)
     for approval in dev_node.pending_approvals():
-        dev_node.cli("approvals", "reject", approval, user="approver")
+        # An earlier test's request can expire at any moment.
+        with suppress(subprocess.CalledProcessError):
+            dev_node.cli("approvals", "reject", approval, user="approver")
+    assert not dev_node.pending_approvals()
     return dev_node
 
 
