@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -20,6 +19,7 @@ from haltgate._guard import guard_decorator
 from haltgate._params import encode_params
 from haltgate._proposal import Proposal, proposal_fields
 from haltgate._session import BaseCall, BaseSession, call_fields
+from haltgate._threads import DaemonThread
 from haltgate._ticket import redeem_ticket
 from haltgate._transport.api_key import ApiKey
 from haltgate._transport.blocking import Transport
@@ -309,9 +309,7 @@ class Session(BaseSession[Call]):
 
         def listener(reason: str) -> None:
             try:
-                threading.Thread(
-                    target=run_callback, args=(reason,), name="haltgate-halt", daemon=True
-                ).start()
+                DaemonThread(target=run_callback, args=(reason,), name="haltgate-halt").start()
             except RuntimeError:
                 # No thread can be started, and a halt is too urgent to postpone.
                 run_callback(reason)

@@ -26,6 +26,7 @@ from haltgate._adapters.interception import assigned, intercept, is_intercepted
 from haltgate._models.call import BACKGROUND_SECONDS, ModelCall
 from haltgate._models.constants import TIMEOUT_STATUSES
 from haltgate._models.response import ResponseMeter
+from haltgate._threads import DaemonThread
 
 _current: ContextVar[LateResponse | None] = ContextVar("haltgate_late_response", default=None)
 
@@ -71,7 +72,7 @@ class LateResponse:
         atexit.register(self.cut)
         read = partial(self._read, self._socket, meter)
         try:
-            threading.Thread(target=read, name="haltgate-response", daemon=True).start()
+            DaemonThread(target=read, name="haltgate-response").start()
         except RuntimeError:
             self._close()
             return False

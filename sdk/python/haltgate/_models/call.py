@@ -28,6 +28,7 @@ from haltgate._models.constants import (
 )
 from haltgate._models.usage import Usage
 from haltgate._outcome import build_outcome, nanos, token_count
+from haltgate._threads import DaemonThread
 from haltgate._transport.blocking import Transport
 from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
 from haltgate._transport.http import Request, log
@@ -527,14 +528,14 @@ class HoldRenewer:
         self._start_thread_if_needed()
 
     def _start_thread_if_needed(self) -> None:
+        """Starts the thread unless it is running. The caller must not hold the lock."""
         thread = None
         try:
             with self._condition:
                 if self._is_running:
                     return
-                thread = threading.Thread(target=self._run, name="haltgate-holds", daemon=True)
+                thread = DaemonThread(target=self._run, name="haltgate-holds")
                 self._is_running = True
-            # `start` waits for the new thread, and a finalizer on that thread may need the lock.
             thread.start()
         except RuntimeError as error:
             log.warning("cannot start a thread to renew holds: %s", error)
@@ -544,6 +545,7 @@ class HoldRenewer:
 
     def discard(self, call: ModelCall) -> None:
         _open_call_ids.pop(call.id, None)
+        # After a fork or at shutdown, the thread that holds the lock may no longer exist.
         if self._pid == os.getpid() and not sys.is_finalizing():
             with self._condition:
                 self._calls.pop(call.id, None)
@@ -602,9 +604,7 @@ class _BackgroundRequests(OpenStreams):
         lock = self._locks.setdefault(os.getpid(), threading.Lock())
         if lock.acquire(blocking=False):
             try:
-                threading.Thread(
-                    target=self._run, args=[lock], name="haltgate-halts", daemon=True
-                ).start()
+                DaemonThread(target=self._run, args=[lock], name="haltgate-halts").start()
             except RuntimeError as error:
                 lock.release()
                 log.warning("cannot start a thread to poll for halts: %s", error)

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from haltgate._threads import DaemonThread
 from haltgate._transport.client_logic import Attempt, Cluster, Steps, fail_closed, run_async
 from haltgate._transport.event_stream import EventStream
 from haltgate._transport.http import (
@@ -264,5 +265,5 @@ async def run_in_thread(
             loop.call_soon_threadsafe(finish, *arguments)
 
     context = contextvars.copy_context()
-    threading.Thread(target=context.run, args=(run,), name="haltgate-io", daemon=True).start()
+    DaemonThread(target=context.run, args=(run,), name="haltgate-io").start()
     return await future

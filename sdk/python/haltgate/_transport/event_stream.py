@@ -17,6 +17,7 @@ from itertools import count, islice
 from time import monotonic, sleep
 from typing import Any
 
+from haltgate._threads import DaemonThread
 from haltgate._transport.client_logic import Cluster, Steps, encode_json
 from haltgate._transport.http import Connection, Endpoint, HttpProtocol, Request, RetryableError
 from haltgate._transport.watcher import Watcher
@@ -66,7 +67,7 @@ class EventStream:
         self.add(first)
         try:
             for target in self._read_streams, self._maintain:
-                threading.Thread(target=target, name="haltgate-events", daemon=True).start()
+                DaemonThread(target=target, name="haltgate-events").start()
         except BaseException:
             # The session must not count as open, because nothing would deliver its halts.
             self._is_closed = first.stopped = True

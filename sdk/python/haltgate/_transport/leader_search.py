@@ -8,11 +8,10 @@ request waits for a probe, so an unreachable leader causes no delay.
 
 from __future__ import annotations
 
-import sys
-import threading
 from contextlib import closing, suppress
 from time import monotonic
 
+from haltgate._threads import DaemonThread
 from haltgate._transport.client_logic import Cluster
 from haltgate._transport.http import Connection, Credentials, Request, Response
 
@@ -38,7 +37,7 @@ class LeaderSearch:
 
     def observe(self, response: Response) -> None:
         """Starts a search if a follower sent `response` and a search is due."""
-        if not response.not_leader or sys.is_finalizing():
+        if not response.not_leader:
             return
         if monotonic() >= self._window_end:
             self._hints, self._window_end = 0, monotonic() + _HINT_WINDOW
@@ -51,8 +50,8 @@ class LeaderSearch:
         with suppress(RuntimeError):
             for index in range(len(self._cluster.endpoints)):
                 if index != current:
-                    threading.Thread(
-                        target=self._probe, args=(index, current), name="haltgate-io", daemon=True
+                    DaemonThread(
+                        target=self._probe, args=(index, current), name="haltgate-io"
                     ).start()
 
     def _probe(self, index: int, previous: int) -> None:

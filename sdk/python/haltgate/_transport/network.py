@@ -13,12 +13,12 @@ import ipaddress
 import os
 import selectors
 import socket
-import sys
-import threading
 import time
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
+
+from haltgate._threads import DaemonThread
 
 # How long a connection attempt has before the next address is tried in parallel, in seconds. This
 # is the minimum that section 5 of RFC 8305 (Happy Eyeballs) recommends.
@@ -114,11 +114,11 @@ class Route:
             known = [address for address in self._addresses if address in found]
             self._addresses = known + [address for address in found if address not in known]
 
-        if _parse_ip(self._first_hop[0]) or sys.is_finalizing():
+        if _parse_ip(self._first_hop[0]):
             look_up()
         else:
             # A lookup has no timeout, so it runs on a thread. A late result serves the next call.
-            thread = threading.Thread(target=look_up, name="haltgate-dns", daemon=True)
+            thread = DaemonThread(target=look_up, name="haltgate-dns")
             try:
                 thread.start()
             except RuntimeError:

@@ -17,7 +17,6 @@ import heapq
 import itertools
 import json
 import os
-import sys
 import threading
 import time
 from collections import defaultdict
@@ -27,6 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from haltgate._threads import DaemonThread
 from haltgate._transport.client_logic import TEMPORARY_REASONS
 from haltgate._transport.http import Request, StrPath, log
 from haltgate.verdict import Unavailable
@@ -211,10 +211,9 @@ class Outbox:
         try:
             with self._condition:
                 needed = min(_MAX_WORKERS, len(self._queue) + self._sending)
-                # While the interpreter is finalizing, `start` would wait forever.
-                if len(self._workers) >= needed or sys.is_finalizing():
+                if len(self._workers) >= needed:
                     return
-                worker = threading.Thread(target=self._work, name="haltgate-outbox", daemon=True)
+                worker = DaemonThread(target=self._work, name="haltgate-outbox")
                 self._workers.add(worker)
             worker.start()
         except RuntimeError as error:
