@@ -20,6 +20,8 @@ from support.proxy_process import upstream_settings
 CHART = ROOT / os.environ.get("KUBE_CHART", "charts/haltgate")
 # The number of seconds after which a test stops waiting for a condition.
 TIMEOUT = 300
+# The time after which a shell command and its children are stopped.
+COMMAND_TIMEOUT = "15m"
 # The address at which pods reach the servers that a test starts, in an IPv4 cluster.
 HOST_ADDRESS = "10.244.0.1"
 
@@ -70,7 +72,7 @@ class Release:
         self.run(f"kubectl label namespace {self.namespace} pod-security.kubernetes.io/enforce=restricted")
 
     def attempt(self, script, stdin=""):
-        command = ["bash", "-eo", "pipefail", "-c", script]
+        command = ["timeout", "--verbose", COMMAND_TIMEOUT, "bash", "-eo", "pipefail", "-c", script]
         return subprocess.run(command, input=stdin, cwd=self.directory, env=self.environment, capture_output=True, text=True, check=False)
 
     def run(self, script, stdin=""):

@@ -21,7 +21,9 @@ def test_rolling_upgrade_leader_deletion_and_volume_loss(release, volumes):
         release.wait_for_voters(3)
 
         raft_id = release.members()[0]["raft_id"]
+        before = set(release.pod_uids())
         release.follow("docs/operations/kubernetes.md", "Replace a lost volume")
+        wait_for("the new pod", lambda: set(release.pod_uids()) - before)
         release.wait_for_voters(3)
         assert release.members()[0]["raft_id"] != raft_id
 
