@@ -111,6 +111,11 @@ impl Client {
         }
     }
 
+    /// Returns the addresses or URLs of the nodes, as they were passed to the constructor.
+    pub fn endpoints(&self) -> &[String] {
+        &self.pool.endpoints
+    }
+
     /// Returns a client that sends `key` with each request, and shares this client's connections.
     /// Its requests fail with `UNAUTHENTICATED` if the key is not valid, or if this client was
     /// created with a certificate. The key can also be a JWT from a trusted issuer.

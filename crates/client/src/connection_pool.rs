@@ -76,7 +76,7 @@ type CommandSignature = (Timestamp, Vec<u8>);
 /// failure or a certificate renewal.
 #[derive(Debug)]
 pub struct Pool {
-    endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
     transport: Arc<Transport>,
     /// The index of the preferred node, to which requests are sent first.
     preferred: Arc<AtomicUsize>,

@@ -181,6 +181,7 @@ pub async fn run(options: Options) -> Result<(), RunError> {
         format!("{}/{path_secret}", proxy.origin()),
     ));
     variables.extend(record.as_ref().map(RunRecord::variable));
+    let mut warnings = Warnings::new(agent.is_some() && output::is_interactive());
     if let Some(agent) = agent {
         agent.configure(&proxy, files.path(), &mut words, &mut variables)?;
     }
@@ -194,7 +195,6 @@ pub async fn run(options: Options) -> Result<(), RunError> {
     let (totals, (stop, stopped)) = (proxy.totals(), oneshot::channel::<()>());
     let serving = tokio::spawn(proxy.serve(async { drop(stopped.await) }));
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
-    let mut warnings = Warnings::default();
     let retries = watch(&totals, record.as_ref(), &mut warnings, is_local);
     let result = child::run(&mut command, &mut signals, retries).await;
     let announcements = read_record(record.as_ref());
@@ -261,6 +261,7 @@ async fn watch(totals: &TotalsHandle, record: Option<&RunRecord>, warnings: &mut
         let totals = totals.get();
         warnings.about_charges(&totals, is_local);
         warnings.about_connections(&totals);
+        warnings.about_unknown_hosts(&totals);
         if may_end
             && detector.is_retrying(totals.refusals_in_a_row, Instant::now())
             && budget_stop::has_stopped_work(&with_hook_denials(totals, read_record(record)))

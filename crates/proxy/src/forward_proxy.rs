@@ -137,9 +137,16 @@ async fn destination(
                 .map(Destination::Intercepted);
         }
         Some(_) => state.totals.record_shared_host(host),
-        None => {}
+        None if is_cluster_node(state, &url) => {}
+        None => state.totals.record_unknown_host(host),
     }
     Ok(Destination::Other(url))
+}
+
+/// Returns whether `origin` is a node of the run's cluster, which the command may call with an SDK.
+fn is_cluster_node(state: &State, origin: &Url) -> bool {
+    let mut endpoints = state.client.endpoints().iter();
+    endpoints.any(|endpoint| Url::parse(endpoint).is_ok_and(|url| url == *origin))
 }
 
 /// Returns the URL of a server in a normal form. A provider's host loses a final dot.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import select
 import socket
 import ssl
 import threading
@@ -156,6 +157,21 @@ print(os.environ["SSL_CERT_FILE"])
     assert issuers.split(",") == ["Scripted model server CA"] * 2
     assert result.stderr.count("model calls to api.cloudflare.com are not counted") == 1
     assert not Path(bundle).exists()
+
+
+def test_unknown_host_is_reported_even_if_other_calls_are_metered(user: User) -> None:
+    code = """
+for host in "api.openai.com", "example.com", "example.com":
+    assert status(tunnel(host), "/v1/chat/completions") == 200
+sys.stdin.read()
+"""
+    run = user.start(HELPERS + code)
+    assert run.stderr
+    assert select.select([run.stderr], [], [], TIMEOUT)[0]
+    assert "example.com is not a known provider" in run.stderr.readline()
+    _, summary = run.communicate(timeout=TIMEOUT)
+    assert "Metered hosts: api.openai.com\n  Unmetered hosts: example.com\n" in summary
+    assert "not a known provider" not in summary
 
 
 def test_proxy_needs_the_credentials_of_the_run(user: User) -> None:

@@ -12,6 +12,8 @@ use crate::base_urls::COMPATIBLE_API_HINT;
 
 /// Costs are shown with at most four decimal places.
 const ROUNDING_NANOS: i64 = 100_000;
+/// The number of unknown hosts that get a note while the command runs. A browser uses hundreds.
+const HOST_NOTES_MAX: usize = 5;
 
 /// Prints the summary. `session_spend` replaces the sum in `totals`, which lacks the relayed calls.
 pub fn print(
@@ -67,9 +69,15 @@ pub fn print(
         let responses = count(totals.shortened, "response");
         lines.push(format!("  Shortened {responses} to fit the remaining budget"));
     }
-    if !totals.metered_hosts.is_empty() {
-        let hosts = Vec::from_iter(totals.metered_hosts.iter().map(|host| one_line(host)));
-        lines.push(format!("  Metered hosts: {}", hosts.join(", ")));
+    let unmetered_hosts = &totals.shared_hosts | &totals.unknown_hosts;
+    for (label, hosts) in [
+        ("Metered", &totals.metered_hosts),
+        ("Unmetered", &unmetered_hosts),
+    ] {
+        if !hosts.is_empty() {
+            let hosts = Vec::from_iter(hosts.iter().map(|host| one_line(host)));
+            lines.push(format!("  {label} hosts: {}", hosts.join(", ")));
+        }
     }
     let haltgate = if is_local {
         "haltgate --context local"
@@ -133,17 +141,27 @@ pub fn print(
     }
 }
 
-/// The warnings that have been printed while the command runs, so that the user can stop it early.
+/// Prints each warning or note once while the command runs, so that the user can stop it early.
 #[derive(Default)]
 pub struct Warnings {
+    is_interactive_agent: bool,
     unpriced_models: BTreeSet<String>,
     undercharged: u64,
     from_proxy: BTreeSet<&'static str>,
     shared_hosts: BTreeSet<String>,
+    unknown_hosts: BTreeSet<String>,
     failed_handshakes: BTreeSet<String>,
 }
 
 impl Warnings {
+    /// `is_interactive_agent` is whether the command is a coding agent that runs in a terminal.
+    pub fn new(is_interactive_agent: bool) -> Self {
+        Self {
+            is_interactive_agent,
+            ..Self::default()
+        }
+    }
+
     /// Warns after the first call of each model that has no price, and after a call that was
     /// undercharged or exceeded a limit.
     pub fn about_charges(&mut self, totals: &Totals, is_local: bool) {
@@ -183,6 +201,26 @@ impl Warnings {
         }
         self.shared_hosts.clone_from(&totals.shared_hosts);
         self.failed_handshakes.clone_from(&totals.failed_handshakes);
+    }
+
+    /// Prints a note about each of the first few unknown hosts, any of which could serve a model.
+    pub fn about_unknown_hosts(&mut self, totals: &Totals) {
+        // Each `git fetch` or `pip install` would print a note into the agent's screen.
+        if self.is_interactive_agent {
+            return;
+        }
+        for host in &totals.unknown_hosts {
+            if self.unknown_hosts.len() < HOST_NOTES_MAX && self.unknown_hosts.insert(host.clone()) {
+                output::note(&format!(
+                    "{host} is not a known provider, so any model calls sent directly to it are not counted"
+                ));
+                match self.unknown_hosts.len() {
+                    1 => output::hint(COMPATIBLE_API_HINT),
+                    HOST_NOTES_MAX => output::note("further unknown hosts are listed only in the summary"),
+                    _ => {}
+                }
+            }
+        }
     }
 }
 

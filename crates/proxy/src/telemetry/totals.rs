@@ -39,6 +39,8 @@ pub struct Totals {
     /// The providers' hosts whose connections were relayed unread, because they serve more than
     /// models.
     pub shared_hosts: BTreeSet<String>,
+    /// The hosts whose connections were relayed unread, because they belong to no known provider.
+    pub unknown_hosts: BTreeSet<String>,
     /// The intercepted hosts for which a client did not complete the TLS handshake.
     pub failed_handshakes: BTreeSet<String>,
 }
@@ -106,6 +108,10 @@ impl TotalsHandle {
 
     pub(crate) fn record_shared_host(&self, host: &str) {
         insert(&mut self.0.lock().shared_hosts, host);
+    }
+
+    pub(crate) fn record_unknown_host(&self, host: &str) {
+        insert(&mut self.0.lock().unknown_hosts, host);
     }
 
     pub(crate) fn record_failed_handshake(&self, host: &str) {
