@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.cluster import DisposableNode
 from support.host_certificates import HostCertificates
 from support.local_user import REPLY, TIMEOUT, User, new_user, python
 from support.model_server import ModelServer
@@ -172,6 +173,20 @@ sys.stdin.read()
     _, summary = run.communicate(timeout=TIMEOUT)
     assert "Metered hosts: api.openai.com\n  Unmetered hosts: example.com\n" in summary
     assert "not a known provider" not in summary
+
+
+def test_cluster_of_the_run_is_not_reported_as_an_unknown_host(user: User) -> None:
+    with DisposableNode.dev() as node:
+        host, port = node.info["https"].split(":")
+        user.env |= {
+            "HALTGATE_URL": f"https://{host}:{port}",
+            "HALTGATE_API_KEY": node.api_key,
+            "HALTGATE_CA": str(node.ca),
+            "NO_PROXY": host,
+        }
+        code = f"tunnel('{host}', {port}, cafile='{node.ca}'); tunnel('example.com')"
+        result = user.run(HELPERS + code)
+    assert "Unmetered hosts: example.com\n" in result.stderr
 
 
 def test_proxy_needs_the_credentials_of_the_run(user: User) -> None:
