@@ -12,7 +12,7 @@ use crate::http_api::{CALLS, Caller, issue, send_json};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_node_still_serves_halts_reports_and_other_tenants() {
-    let limits = "[limits]\nconnections = 128\ndeadline_ms = 30000\n";
+    let limits = "[limits]\nconnections = 128\n";
     let node = TestNode::start(limits).await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();

@@ -35,7 +35,7 @@ const CONCURRENT_SESSIONS: usize = 8;
 const RUNS: usize = 9;
 
 /// Disables the limits that would slow down the creation of the history.
-const SETTINGS: &str = "[limits]\noverload_wait_ms = 0\ndeadline_ms = 60000\n";
+const SETTINGS: &str = "[limits]\noverload_wait_ms = 0\n";
 const GUARD: &str = r#"rules = [{ id = "no-tool-0", effect = "deny", tools = ["tool-0"] }]"#;
 
 /// The path of each page, and a text that it contains only if it found data.

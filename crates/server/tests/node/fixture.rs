@@ -169,7 +169,10 @@ impl TestNode {
         );
         let file = dir.join("node.toml");
         fs::write(&file, text)?;
-        let node = Running::start_with_clock(Config::load(&file)?, clock).await?;
+        let mut config = Config::load(&file)?;
+        // A busy machine can exceed the default deadline. A request can still set a shorter one.
+        config.limits.deadline_ms = config.limits.deadline_max_ms;
+        let node = Running::start_with_clock(config, clock).await?;
         let deadline = Instant::now() + Duration::from_secs(20);
         while !node.readiness_failures().is_empty() {
             if Instant::now() > deadline {

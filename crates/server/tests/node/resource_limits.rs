@@ -189,7 +189,7 @@ async fn tenant_halt_commands_are_paced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_of_new_sessions_is_not_limited() {
     // A slow machine would shed a part of the burst. No other limit may apply.
-    let limits = "[limits]\ndeadline_ms = 60000\noverload_wait_ms = 0\n";
+    let limits = "[limits]\noverload_wait_ms = 0\n";
     let node = TestNode::start(limits).await.unwrap();
     let agent = node.agent().await.unwrap();
     let register = async |_| agent.clone().register(shackle::RegisterRequest::default()).await;
@@ -246,7 +246,7 @@ async fn pipelined_stream_does_not_block_other_calls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_waits_when_the_proposal_queue_is_full() {
     const REQUESTS: u64 = 5_000;
-    let node = TestNode::start("[limits]\nstream_in_flight = 2000\ndeadline_ms = 60000\n")
+    let node = TestNode::start("[limits]\nstream_in_flight = 2000\n")
         .await
         .unwrap();
     let mut agent = node.agent().await.unwrap();

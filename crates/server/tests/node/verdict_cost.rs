@@ -30,8 +30,7 @@ const CALLS_PER_SESSION: usize = 128;
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 async fn streamed_verdict_stays_within_its_allocations_and_disk_writes() {
-    let limits = "[limits]\ndeadline_ms = 30000\n";
-    let node = TestNode::start(limits).await.unwrap();
+    let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let mut streams = Vec::new();
     for _ in 0..STREAMS {
