@@ -414,3 +414,50 @@ def test_journal_keeps_a_cost_that_was_set_before_a_crash(node: FakeNode, tmp_pa
     Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8, journal=journal).close(30)
     assert outcomes(node)["1"]["cost"] == "5.000000000"
     assert reports(node)[0].attempt == node.calls[0].attempt
+
+
+REPORT_USAGE = """
+import sys
+from haltgate import Haltgate, Usage
+client = Haltgate(sys.argv[1], api_key="hg_test", ca=sys.argv[2], timeout=600, journal=sys.argv[3])
+with client.session().model_call("m", input_tokens=1, max_output_tokens=500) as call:
+    call.done(Usage(9000, 20))
+"""
+
+
+def test_journal_keeps_usage_that_was_being_sent_at_a_crash(node: FakeNode, tmp_path: Path) -> None:
+    journal = tmp_path / "journal"
+    outage = problem_response("DAEMON_UNAVAILABLE", 503, retry_after_ms=60_000)
+    node.other_handler = lambda request: outage if reports(node) else None
+    command = [sys.executable, "-c", REPORT_USAGE, node.url, str(node.ca), str(journal)]
+    with subprocess.Popen(command) as process:
+        try:
+            until(lambda: reports(node))
+        finally:
+            process.kill()
+    node.other_handler = lambda request: None
+    node.other_requests.clear()
+    Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8, journal=journal).close(30)
+    assert (node.outcomes[-1]["tokens_in"], node.outcomes[-1]["tokens_out"]) == (9000, 20)
+
+
+def test_close_waits_for_usage_that_another_thread_is_sending(
+    node: FakeNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=600)
+    call = client.session().model_call("m", input_tokens=1).__enter__()
+    may_answer = threading.Event()
+
+    def stall(request: ReceivedRequest) -> None:
+        may_answer.wait(60)
+
+    node.other_handler = stall
+    threading.Thread(target=call.__exit__, args=(None, None, None)).start()
+    until(lambda: reports(node))
+    client.close(0.1)
+    may_answer.set()
+    assert "1 report(s) have not been sent yet" in caplog.text
+    caplog.clear()
+    client.close(60)
+    assert "have not been sent" not in caplog.text
+    assert len(reports(node)) == 1

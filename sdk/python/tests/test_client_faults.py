@@ -342,6 +342,37 @@ def test_journal_recovery_skips_truncated_lines(node: FakeNode, tmp_path: Path) 
     assert not (tmp_path / "journal/old.jsonl").exists()
 
 
+RECOVER_IN_A_FORKED_CHILD = """
+import faulthandler, os, pathlib, sys, threading
+from haltgate import Haltgate
+client = Haltgate(sys.argv[1], api_key="hg_test", ca=sys.argv[2], timeout=30, journal=sys.argv[3])
+session = client.session().__enter__()
+pathlib.Path(sys.argv[3], "old.jsonl").write_text('["/v1/sessions/ses_1/calls/old/outcome", "{}"]')
+if os.fork():
+    sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+faulthandler.dump_traceback_later(60, exit=True)
+start = threading.Thread.start
+
+def start_after_a_report(thread):
+    # `start` waits for the new thread, on which garbage collection can report a dropped call.
+    threading.Thread.start = start
+    collector = threading.Thread(target=session.report, args=("dropped",))
+    collector.start()
+    collector.join()
+    start(thread)
+
+threading.Thread.start = start_after_a_report
+session.report("new")
+client.close(30)
+"""
+
+
+def test_another_thread_can_report_during_journal_recovery(node: FakeNode, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", RECOVER_IN_A_FORKED_CHILD, node.url, str(node.ca)]
+    subprocess.run([*command, tmp_path / "journal"], check=True)
+    assert outcomes(node).keys() == {"old", "dropped", "new"}
+
+
 def test_reports_from_many_threads_are_all_sent(node: FakeNode, client: Haltgate) -> None:
     session = client.session().__enter__()
     threads = [threading.Thread(target=session.report, args=(f"call_{n}",)) for n in range(50)]

@@ -426,14 +426,8 @@ class ModelCall:
         if not (report := self._take_report(error)):
             return
         transport = self._session._transport
-        try:
-            with suppress(Unavailable):
-                yield from transport._report_steps(report)
-        finally:
-            if not report.is_accepted:
-                transport._outbox.put(report)
-            elif transport._journal:
-                transport._outbox.forget(report)
+        with transport._outbox.sending_directly(report), suppress(Unavailable):
+            yield from transport._report_steps(report)
 
     def _take_report(self, error: BaseException | None) -> Request | None:
         """Returns the report to the first caller, and `None` to any other."""

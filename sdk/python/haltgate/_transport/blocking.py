@@ -88,16 +88,21 @@ class Transport:
 
     @property
     def _outbox(self) -> Outbox:
-        with self._outbox_lock:
-            if self._lazy_outbox is None:
-                outbox = Outbox(self._send, self._journal, self._worker_idle_time)
-                # A finalizer may have created an outbox meanwhile.
-                self._lazy_outbox = self._lazy_outbox or outbox
-                # A multiprocessing child exits without running atexit handlers.
-                multiprocessing: Any = sys.modules.get("multiprocessing")
-                if multiprocessing and multiprocessing.parent_process():
-                    multiprocessing.util.Finalize(None, _flush_at_exit, exitpriority=0)
+        if self._lazy_outbox:
             return self._lazy_outbox
+        with self._outbox_lock:
+            outbox = self._lazy_outbox or Outbox(self._send, self._journal, self._worker_idle_time)
+            # Another thread or a finalizer may have created an outbox meanwhile.
+            if self._lazy_outbox:
+                return self._lazy_outbox
+            self._lazy_outbox = outbox
+            # A multiprocessing child exits without running atexit handlers.
+            multiprocessing: Any = sys.modules.get("multiprocessing")
+            if multiprocessing and multiprocessing.parent_process():
+                multiprocessing.util.Finalize(None, _flush_at_exit, exitpriority=0)
+        # This can start threads, so it must not run under the lock.
+        outbox.recover()
+        return outbox
 
     def _send(self, request: Request) -> None:
         self._run(self._report_steps(request))

@@ -40,6 +40,8 @@ _END_RETRY_TIMEOUT = 600.0
 _IN_FLIGHT_TIMEOUT = 3.0
 _MIN_RETRY_DELAY = 0.05
 _MAX_RETRY_DELAY = 5.0
+# A flush polls, because it is not notified when a retry is due or a caller has sent its own report.
+_FLUSH_POLL_INTERVAL = 0.05
 # Each report waits for a Raft commit, and concurrent reports can share one log entry.
 _MAX_WORKERS = 8
 # This limits the memory that a long outage can use, at about 500 bytes for a typical report.
@@ -93,11 +95,16 @@ class Outbox:
         self._held_ends: dict[str, Report] = {}
         # The session ID of each outcome that a thread is about to queue.
         self._preparing: dict[object, str] = {}
+        # The object IDs of the requests that callers are sending themselves.
+        self._sending_directly: set[int] = set()
         self._sending = 0
         self._workers: set[threading.Thread] = set()
         self._answered_at = 0.0
         self._condition = threading.Condition()
         self._journal = Journal(Path(journal)) if journal else None
+
+    def recover(self) -> None:
+        """Queues the reports that exited processes left in the journal."""
         if self._journal:
             for request in self._journal.recover():
                 self.put(request)
@@ -111,10 +118,25 @@ class Outbox:
         if self._journal:
             self._journal.record(_journal_key(request), request.body.decode())
 
-    def forget(self, request: Request) -> None:
-        """Removes a request from the journal, because the caller has delivered it."""
-        if self._journal:
-            self._journal.record(_journal_key(request), None)
+    @contextmanager
+    def sending_directly(self, request: Request) -> Iterator[None]:
+        """Journals a report that the `with` block sends, and queues it unless it is accepted.
+
+        `flush` waits for the block. `has_outcomes` ignores it, because a blocking call that waits
+        for outcomes may be running on the event loop that has to send this one.
+        """
+        try:
+            self._sending_directly.add(id(request))
+            self.write_ahead(request)
+            yield
+        finally:
+            try:
+                if request.is_accepted:
+                    self._forget(request)
+                else:
+                    self.put(request)
+            finally:
+                self._sending_directly.discard(id(request))
 
     def put(self, request: Request, delay: float = 0.0, repeat: bool = False) -> Report:
         """Queues a request for delivery after `delay` seconds, or when its session ends.
@@ -160,8 +182,7 @@ class Outbox:
             report.request.is_abandoned = False
             return False
         report.is_withdrawn = True
-        if self._journal:
-            self._journal.record(_journal_key(report.request), None)
+        self._forget(report.request)
         return True
 
     def has_outcomes(self, session_id: str) -> bool:
@@ -193,17 +214,26 @@ class Outbox:
     def _drain(self, deadline: Callable[[], float]) -> None:
         while (seconds_left := deadline() - time.monotonic()) > 0:
             with self._condition:
-                if not (self._queue or self._sending or self._preparing or self._held_ends):
+                if not self._count_unsent():
                     return
                 # There are no workers if threads cannot be started, as during interpreter shutdown.
                 has_workers = any(worker.ident for worker in self._workers.copy())
                 report = None if has_workers else self._take_due()
                 if not report:
-                    self._condition.wait(seconds_left if has_workers else 0.05)
+                    self._condition.wait(min(seconds_left, _FLUSH_POLL_INTERVAL))
                     continue
             self._deliver(report)
-        if unsent := len(self._preparing) + len(self._queue) + self._sending + len(self._held_ends):
+        if unsent := self._count_unsent():
             log.warning("%d report(s) have not been sent yet", unsent)
+
+    def _count_unsent(self) -> int:
+        waiting = len(self._preparing) + len(self._queue) + len(self._held_ends)
+        return waiting + self._sending + len(self._sending_directly)
+
+    def _forget(self, request: Request) -> None:
+        """Removes a request from the journal."""
+        if self._journal:
+            self._journal.record(_journal_key(request), None)
 
     def _start_worker_if_needed(self) -> None:
         """Starts a worker if reports outnumber workers. The caller must not hold the lock."""
@@ -256,8 +286,8 @@ class Outbox:
     def _deliver(self, report: Report) -> None:
         """Makes one attempt to send a report, and then queues it again or removes it."""
         is_finished = report.is_withdrawn or self._try_send(report)
-        if is_finished and self._journal and not report.is_withdrawn:
-            self._journal.record(_journal_key(report.request), None)
+        if is_finished and not report.is_withdrawn:
+            self._forget(report.request)
         session_id = report.session
         with self._condition:
             self._sending -= 1
