@@ -124,11 +124,14 @@ class AsyncHaltgate:
         await self._run(redeem_ticket(self._transport._cluster, ticket, tool, params))
 
     async def close(self, timeout: float = 2.0) -> None:
-        """Waits up to `timeout` seconds for queued reports to be sent. See `Haltgate.close`."""
-        for idle in self._pool().values():
-            while idle:
-                idle.pop().close()
-        await run_in_thread(lambda: self._transport.close(timeout))
+        """Waits up to `timeout` seconds for unsent reports. See `Haltgate.close`."""
+        try:
+            await run_in_thread(lambda: self._transport.close(timeout))
+        finally:
+            # Other tasks can return connections to the pool during the wait.
+            for idle in self._pool().values():
+                while idle:
+                    idle.pop().close()
 
     async def __aenter__(self) -> Self:
         return self

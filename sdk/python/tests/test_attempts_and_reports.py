@@ -416,48 +416,93 @@ def test_journal_keeps_a_cost_that_was_set_before_a_crash(node: FakeNode, tmp_pa
     assert reports(node)[0].attempt == node.calls[0].attempt
 
 
-REPORT_USAGE = """
-import sys
+# The event loop stops when the standard input is closed.
+STOP_DURING_A_REPORT = """
+import asyncio, os, sys
 from haltgate import Haltgate, Usage
 client = Haltgate(sys.argv[1], api_key="hg_test", ca=sys.argv[2], timeout=600, journal=sys.argv[3])
-with client.session().model_call("m", input_tokens=1, max_output_tokens=500) as call:
-    call.done(Usage(9000, 20))
+session = client.session()
+
+async def call_model():
+    async with session.model_call("m", input_tokens=1) as call:
+        call.done(Usage(9000, 20))
+
+loop = asyncio.new_event_loop()
+task = loop.create_task(call_model())
+loop.run_until_complete(asyncio.to_thread(sys.stdin.read))
 """
 
 
-def test_journal_keeps_usage_that_was_being_sent_at_a_crash(node: FakeNode, tmp_path: Path) -> None:
+def run_during_a_report(node: FakeNode, journal: Path, code: str) -> None:
+    """Runs `code` in a process whose model call cannot finish sending its report."""
+    has_exited = threading.Event()
+
+    def stall_the_first_report(request: ReceivedRequest) -> None:
+        if reports(node) and request is reports(node)[0]:
+            has_exited.wait(120)
+
+    node.other_handler = stall_the_first_report
+    script = STOP_DURING_A_REPORT + code
+    command = [sys.executable, "-c", script, node.url, str(node.ca), str(journal)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
+        until(lambda: reports(node))
+    has_exited.set()
+    assert process.returncode == 0
+
+
+ADD_UNREACHABLE_CLIENTS = """
+for _ in range(8):
+    Haltgate("https://127.0.0.1:1", api_key="hg_test", ca=sys.argv[2]).session().report("1")
+"""
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        pytest.param(ADD_UNREACHABLE_CLIENTS, ["outcome"], id="exit"),
+        pytest.param("client.close(30); os._exit(0)", ["outcome"], id="close"),
+        pytest.param("session.end(); client.close(30)", ["outcome", "end"], id="end"),
+    ],
+)
+def test_stalled_usage_report_is_delivered(
+    node: FakeNode, tmp_path: Path, code: str, expected: list[str]
+) -> None:
+    run_during_a_report(node, tmp_path / "journal", code)
+    paths = [request.path.rpartition("/")[2] for request in node.other_requests]
+    assert paths == ["sessions", "outcome", *expected]
+    assert node.outcomes[-1]["tokens_in"] == 9000
+
+
+def test_accepted_report_is_neither_retried_nor_logged_again(
+    node: FakeNode, client: Haltgate, caplog: pytest.LogCaptureFixture
+) -> None:
+    node.other_handler = lambda request: http_response(b'{"warnings": ["unknown label"]}')
+    request = Request("POST", "/v1/sessions/ses_1/calls/1/outcome", body=b"{}")
+    client._send(request)
+    client._send(request)
+    assert caplog.text.count("unknown label") == 1
+    send_count = request.send_count
+    client._outbox.put(request)
+    client.close(30)
+    assert request.send_count == send_count
+
+
+CANCEL_IN_A_FORKED_CHILD = """
+outbox = client._outbox
+if not os.fork():
+    task.get_coro().close()
+    while outbox.has_outcomes(session.id):
+        os.sched_yield()
+    os._exit(0)
+os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+@pytest.mark.parametrize("code", ["os._exit(0)", CANCEL_IN_A_FORKED_CHILD], ids=["crash", "fork"])
+def test_journal_keeps_a_stalled_usage_report(node: FakeNode, tmp_path: Path, code: str) -> None:
     journal = tmp_path / "journal"
-    outage = problem_response("DAEMON_UNAVAILABLE", 503, retry_after_ms=60_000)
-    node.other_handler = lambda request: outage if reports(node) else None
-    command = [sys.executable, "-c", REPORT_USAGE, node.url, str(node.ca), str(journal)]
-    with subprocess.Popen(command) as process:
-        try:
-            until(lambda: reports(node))
-        finally:
-            process.kill()
+    run_during_a_report(node, journal, code)
     node.other_handler = lambda request: None
     node.other_requests.clear()
     Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8, journal=journal).close(30)
-    assert (node.outcomes[-1]["tokens_in"], node.outcomes[-1]["tokens_out"]) == (9000, 20)
-
-
-def test_close_waits_for_usage_that_another_thread_is_sending(
-    node: FakeNode, caplog: pytest.LogCaptureFixture
-) -> None:
-    client = Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=600)
-    call = client.session().model_call("m", input_tokens=1).__enter__()
-    may_answer = threading.Event()
-
-    def stall(request: ReceivedRequest) -> None:
-        may_answer.wait(60)
-
-    node.other_handler = stall
-    threading.Thread(target=call.__exit__, args=(None, None, None)).start()
-    until(lambda: reports(node))
-    client.close(0.1)
-    may_answer.set()
-    assert "1 report(s) have not been sent yet" in caplog.text
-    caplog.clear()
-    client.close(60)
-    assert "have not been sent" not in caplog.text
-    assert len(reports(node)) == 1
+    assert [(each["tokens_in"], each["tokens_out"]) for each in node.outcomes] == [(9000, 20)]

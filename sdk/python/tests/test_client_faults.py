@@ -342,6 +342,7 @@ def test_journal_recovery_skips_truncated_lines(node: FakeNode, tmp_path: Path) 
     assert not (tmp_path / "journal/old.jsonl").exists()
 
 
+# A forked child recovers the journal during its first report, and not when the client is created.
 RECOVER_IN_A_FORKED_CHILD = """
 import faulthandler, os, pathlib, sys, threading
 from haltgate import Haltgate
@@ -351,15 +352,15 @@ pathlib.Path(sys.argv[3], "old.jsonl").write_text('["/v1/sessions/ses_1/calls/ol
 if os.fork():
     sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 faulthandler.dump_traceback_later(60, exit=True)
-start = threading.Thread.start
+original_start = threading.Thread.start
 
 def start_after_a_report(thread):
-    # `start` waits for the new thread, on which garbage collection can report a dropped call.
-    threading.Thread.start = start
+    # This simulates garbage collection on the new thread, for which `start` waits.
+    threading.Thread.start = original_start
     collector = threading.Thread(target=session.report, args=("dropped",))
     collector.start()
     collector.join()
-    start(thread)
+    original_start(thread)
 
 threading.Thread.start = start_after_a_report
 session.report("new")
@@ -369,7 +370,7 @@ client.close(30)
 
 def test_another_thread_can_report_during_journal_recovery(node: FakeNode, tmp_path: Path) -> None:
     command = [sys.executable, "-c", RECOVER_IN_A_FORKED_CHILD, node.url, str(node.ca)]
-    subprocess.run([*command, tmp_path / "journal"], check=True)
+    subprocess.run([*command, tmp_path / "journal"], check=True, timeout=120)
     assert outcomes(node).keys() == {"old", "dropped", "new"}
 
 

@@ -61,7 +61,7 @@ class Transport:
         _transports.add(self)
 
     def close(self, timeout: float = 2.0) -> None:
-        """Waits for queued reports to be sent, and closes idle connections.
+        """Waits for unsent reports, and closes idle connections.
 
         The client remains usable, and keeps trying to send any remaining reports. When the process
         exits normally, it sends the reports of all clients for up to 30 seconds, or until the
@@ -76,7 +76,7 @@ class Transport:
             self._close_idle(endpoint)
 
     def _reset_process_state(self) -> None:
-        """Creates the connection pool, locks and outbox, which a forked child must not share."""
+        """Resets the connection pool, locks and outbox, which a forked child must not share."""
         self._cluster.reset_process_state()
         self._idle: dict[Endpoint, list[Connection]] = {}
         self._lazy_outbox: Outbox | None = None
@@ -91,8 +91,9 @@ class Transport:
         if self._lazy_outbox:
             return self._lazy_outbox
         with self._outbox_lock:
+            # The outbox can also be created by a thread that got the lock first, or by a finalizer
+            # that interrupts the constructor.
             outbox = self._lazy_outbox or Outbox(self._send, self._journal, self._worker_idle_time)
-            # Another thread or a finalizer may have created an outbox meanwhile.
             if self._lazy_outbox:
                 return self._lazy_outbox
             self._lazy_outbox = outbox
@@ -108,8 +109,10 @@ class Transport:
         self._run(self._report_steps(request))
 
     def _report_steps(self, request: Request) -> Steps[None]:
-        """Sends a report, and logs the cluster's warnings about it."""
+        """Sends a report, and logs the cluster's warnings about it once."""
         warnings = yield from self._cluster.send(request, lambda body: body.get("warnings"))
+        if request.is_accepted:
+            return
         request.is_accepted = True
         for warning in warnings or ():
             log.warning("the report %s was accepted with a warning: %s", request.path, warning)
@@ -224,6 +227,7 @@ def _flush_at_exit() -> None:
     start = time.monotonic()
     outboxes = [transport._lazy_outbox for transport in _transports if transport._lazy_outbox]
     for outbox in outboxes:
+        outbox.queue_direct_reports()
         outbox.retry_now()
     for outbox in outboxes:
         outbox.flush_at_exit(start, _EXIT_TIMEOUT, _EXIT_IDLE_TIMEOUT)

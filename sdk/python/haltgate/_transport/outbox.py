@@ -3,8 +3,9 @@
 Reporting must not delay the agent, so reports are queued in an `Outbox` and retried by worker
 threads. An optional `Journal` stores unsent reports on disk, so that they survive a crash.
 
-A report tells the cluster whether an allowed tool call succeeded and what it cost. In this module,
-the term also covers a request to end a session.
+A report contains the outcome and the cost of an allowed call. In this module, the term also covers
+a request to end a session. A direct report is one that a model call sends itself, so that the next
+call sees the new balance.
 
 Garbage collection reports dropped calls, so `Outbox.put` can interrupt almost any code on any
 thread. Code that holds one of this module's locks must therefore neither start a thread nor log,
@@ -40,8 +41,6 @@ _END_RETRY_TIMEOUT = 600.0
 _IN_FLIGHT_TIMEOUT = 3.0
 _MIN_RETRY_DELAY = 0.05
 _MAX_RETRY_DELAY = 5.0
-# A flush polls, because it is not notified when a retry is due or a caller has sent its own report.
-_FLUSH_POLL_INTERVAL = 0.05
 # Each report waits for a Raft commit, and concurrent reports can share one log entry.
 _MAX_WORKERS = 8
 # This limits the memory that a long outage can use, at about 500 bytes for a typical report.
@@ -95,8 +94,8 @@ class Outbox:
         self._held_ends: dict[str, Report] = {}
         # The session ID of each outcome that a thread is about to queue.
         self._preparing: dict[object, str] = {}
-        # The object IDs of the requests that callers are sending themselves.
-        self._sending_directly: set[int] = set()
+        # The direct reports that are in flight and not queued, by their object IDs.
+        self._direct_reports: dict[int, Report] = {}
         self._sending = 0
         self._workers: set[threading.Thread] = set()
         self._answered_at = 0.0
@@ -120,23 +119,20 @@ class Outbox:
 
     @contextmanager
     def sending_directly(self, request: Request) -> Iterator[None]:
-        """Journals a report that the `with` block sends, and queues it unless it is accepted.
-
-        `flush` waits for the block. `has_outcomes` ignores it, because a blocking call that waits
-        for outcomes may be running on the event loop that has to send this one.
-        """
+        """Journals the direct report that the `with` block sends, and queues it if that fails."""
+        report, pid = Report(request, time.monotonic()), os.getpid()
         try:
-            self._sending_directly.add(id(request))
+            self._direct_reports[id(report)] = report
             self.write_ahead(request)
             yield
         finally:
-            try:
+            # A forked child must not change its parent's journal.
+            if pid == os.getpid():
                 if request.is_accepted:
-                    self._forget(request)
-                else:
+                    self._remove_from_journal(request)
+                elif id(report) in self._direct_reports:
                     self.put(request)
-            finally:
-                self._sending_directly.discard(id(request))
+            self._direct_reports.pop(id(report), None)
 
     def put(self, request: Request, delay: float = 0.0, repeat: bool = False) -> Report:
         """Queues a request for delivery after `delay` seconds, or when its session ends.
@@ -150,6 +146,8 @@ class Outbox:
         if len(self._queue) >= _MAX_REPORTS:
             log.warning("dropping the report %s: too many reports are queued", request.path)
             return report
+        if report.is_end:
+            self.queue_direct_reports(report.session)
         with self._condition:
             if report.is_end and self.has_outcomes(report.session):
                 self._held_ends[report.session] = report
@@ -182,11 +180,11 @@ class Outbox:
             report.request.is_abandoned = False
             return False
         report.is_withdrawn = True
-        self._forget(report.request)
+        self._remove_from_journal(report.request)
         return True
 
     def has_outcomes(self, session_id: str) -> bool:
-        """Returns whether any outcome of a session has not been delivered yet."""
+        """Returns whether the outbox still has to deliver an outcome of a session."""
         return session_id in self._preparing.values() or session_id in self._outcomes
 
     def retry_now(self, session_id: str | None = None) -> None:
@@ -202,14 +200,25 @@ class Outbox:
             self._condition.notify_all()
 
     def flush(self, timeout: float) -> None:
-        """Waits up to `timeout` seconds for the queue to drain. Delivery continues afterward."""
+        """Waits up to `timeout` seconds for the unsent reports. Delivery continues afterward."""
         deadline = time.monotonic() + timeout
+        self.queue_direct_reports()
         self.retry_now()
         self._drain(lambda: deadline)
 
     def flush_at_exit(self, start: float, timeout: float, idle_timeout: float) -> None:
-        """Works like `flush`, but gives up if the cluster does not answer for `idle_timeout`."""
+        """Waits for the queue to drain, unless the cluster does not answer for `idle_timeout`."""
         self._drain(lambda: min(start + timeout, max(start, self._answered_at) + idle_timeout))
+
+    def queue_direct_reports(self, session_id: str | None = None) -> None:
+        """Queues the direct reports of one session or of all. The cluster ignores duplicates.
+
+        Waiting for their senders would not work, because they may need the current thread.
+        """
+        for key, report in self._direct_reports.copy().items():
+            if session_id in (None, report.session):
+                self.put(report.request)
+                self._direct_reports.pop(key, None)
 
     def _drain(self, deadline: Callable[[], float]) -> None:
         while (seconds_left := deadline() - time.monotonic()) > 0:
@@ -220,18 +229,16 @@ class Outbox:
                 has_workers = any(worker.ident for worker in self._workers.copy())
                 report = None if has_workers else self._take_due()
                 if not report:
-                    self._condition.wait(min(seconds_left, _FLUSH_POLL_INTERVAL))
+                    self._condition.wait(seconds_left if has_workers else 0.05)
                     continue
             self._deliver(report)
         if unsent := self._count_unsent():
             log.warning("%d report(s) have not been sent yet", unsent)
 
     def _count_unsent(self) -> int:
-        waiting = len(self._preparing) + len(self._queue) + len(self._held_ends)
-        return waiting + self._sending + len(self._sending_directly)
+        return len(self._preparing) + len(self._queue) + self._sending + len(self._held_ends)
 
-    def _forget(self, request: Request) -> None:
-        """Removes a request from the journal."""
+    def _remove_from_journal(self, request: Request) -> None:
         if self._journal:
             self._journal.record(_journal_key(request), None)
 
@@ -287,7 +294,7 @@ class Outbox:
         """Makes one attempt to send a report, and then queues it again or removes it."""
         is_finished = report.is_withdrawn or self._try_send(report)
         if is_finished and not report.is_withdrawn:
-            self._forget(report.request)
+            self._remove_from_journal(report.request)
         session_id = report.session
         with self._condition:
             self._sending -= 1
@@ -310,6 +317,9 @@ class Outbox:
     def _try_send(self, report: Report) -> bool:
         """Sends a report, and returns `False` if it must be sent again later."""
         request, now = report.request, time.monotonic()
+        # Another thread may have delivered the same request.
+        if request.is_accepted and not report.repeat_until:
+            return True
         age = now - report.queued_at
         if age > (_END_RETRY_TIMEOUT if report.is_end else _OUTCOME_RETRY_TIMEOUT):
             log.warning("dropping the report %s: the cluster was unreachable", request.path)
