@@ -115,8 +115,13 @@ def test_class_of_a_denial_selects_the_error(
 
 
 def test_call_waits_for_held_budget_and_then_accepts_less(
-    node: FakeNode, session: Session, monkeypatch: pytest.MonkeyPatch
+    node: FakeNode,
+    session: Session,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
+    call_module.warn_once.cache_clear()
+
     def handler(request: ReceivedRequest) -> bytes:
         if len(node.calls) == 2:
             monkeypatch.setattr(call_module, "_PREFER_SECONDS", 0)
@@ -129,6 +134,7 @@ def test_call_waits_for_held_budget_and_then_accepts_less(
         pass
     preferred = [body["model_call"]["preferred_output_tokens"] for body in node.model_calls]
     assert preferred == [900, 900, 0]
+    assert "run fewer calls at once" in caplog.text
 
 
 def test_call_gives_up_on_held_budget(

@@ -98,6 +98,16 @@ describe("modelCall", () => {
     await (await second).notStarted();
   });
 
+  test("warns after a long wait for held budget", async (t) => {
+    const { mock } = t.mock.method(console, "warn", () => {});
+    const session = fixture.session({ budget: "0.064" });
+    const first = await session.modelCall(SONNET, OPTIONS);
+    const second = session.modelCall(SONNET, OPTIONS);
+    await until(() => mock.calls.some((call) => /run fewer calls/.test(call.arguments[0])));
+    await first.notStarted();
+    await (await second).notStarted();
+  });
+
   test("renews its hold", async () => {
     await fixture.putGuard("short-holds", "calls.hold_ttl_seconds = 8");
     const session = fixture.session({ guard: "short-holds" });

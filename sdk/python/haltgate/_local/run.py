@@ -338,7 +338,7 @@ class RunState:
     calls: int
     """The number of calls that were allowed."""
     budget_remaining: str | None
-    """The remaining budget in US dollars, or `None` if the run has no budget."""
+    """The US dollars that are neither spent nor reserved, or `None` if the run has no budget."""
     stopped_by: str | None
     """The reason why the circuit breaker stopped the run, if it has."""
 

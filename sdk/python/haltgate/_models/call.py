@@ -55,6 +55,11 @@ BACKGROUND_SECONDS = 600.0
 _PREFERRED_OUTPUT_TOKENS = 32_000
 _PREFER_SECONDS = 10.0
 _GIVE_UP_SECONDS = 60.0
+_BUDGET_HELD_WARNING = (
+    "a model call is waiting because running calls have reserved the budget for their output "
+    "limits, and it waits for up to a minute; set a lower max_tokens, run fewer calls at once or "
+    "raise the budget"
+)
 _MIN_BACKOFF = 0.025
 _MAX_BACKOFF = 0.5
 # The session learns that a halt was released within this many seconds.
@@ -332,6 +337,8 @@ class ModelCall:
             except Unavailable as error:
                 if error.reason != "BUDGET_HELD" or monotonic() - start >= _GIVE_UP_SECONDS:
                     raise
+                if monotonic() - start >= _PREFER_SECONDS:
+                    warn_once(_BUDGET_HELD_WARNING)
             yield random.uniform(_MIN_BACKOFF, backoff)
             backoff = min(_MAX_BACKOFF, backoff * 2)
         if not verdict.allowed:

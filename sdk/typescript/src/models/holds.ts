@@ -5,7 +5,13 @@ import { checkOptions, Denied, denialError, RunStopped, stopsRun, Unavailable } 
 import { resolvesWithin, sessionPath, sleep } from "../transport.js";
 import { parseWait } from "../units.js";
 import { parseVerdict, type Verdict } from "../verdict.js";
-import { DEFAULT_OUTPUT_TOKENS, type Hold, ModelCall, type ModelCallOptions } from "./call.js";
+import {
+  DEFAULT_OUTPUT_TOKENS,
+  type Hold,
+  ModelCall,
+  type ModelCallOptions,
+  warnOnce,
+} from "./call.js";
 import { pollForHalt } from "./halt-poll.js";
 import { isEmpty, tokenCount } from "./json.js";
 
@@ -19,6 +25,10 @@ const OPTIONS = [
 const PREFERRED_OUTPUT_TOKENS = 32_000;
 const PREFER_MS = 10_000;
 const GIVE_UP_MS = 60_000;
+const BUDGET_HELD_WARNING =
+  "a model call is waiting because running calls have reserved the budget for their output " +
+  "limits, and it waits for up to a minute; set a lower max_tokens, run fewer calls at once or " +
+  "raise the budget";
 const MIN_BACKOFF_MS = 25;
 const MAX_BACKOFF_MS = 500;
 // This is the limit of the HTTP API.
@@ -120,6 +130,7 @@ async function authorize(
     } catch (error) {
       const isHeld = error instanceof Unavailable && error.reason === "BUDGET_HELD";
       if (!isHeld || performance.now() - start >= GIVE_UP_MS) throw error;
+      if (performance.now() - start >= PREFER_MS) warnOnce(BUDGET_HELD_WARNING);
     }
     await sleep(MIN_BACKOFF_MS + Math.random() * (backoff - MIN_BACKOFF_MS), { signal });
   }
