@@ -116,6 +116,10 @@ fn applied_channel_survives_failover_and_its_url_stays_secret() {
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let (mut reader, mut request) = (BufReader::new(stream.try_clone().unwrap()), Vec::new());
+            // The TLS clients of other tests may still retry a port that has been reused.
+            if !reader.fill_buf().is_ok_and(|bytes| bytes.starts_with(b"P")) {
+                continue;
+            }
             reader.read_until(b'}', &mut request).unwrap();
             stream.write_all(b"HTTP/1.1 204 OK\r\n\r\n").unwrap();
             let _reset = std::io::copy(&mut reader, &mut request);

@@ -7,7 +7,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -53,8 +53,8 @@ pub fn receiver(responses: &'static [&'static str]) -> (String, Receiver<Deliver
     let address = format!("http://{}", listener.local_addr().unwrap());
     let (sender, deliveries) = channel();
     std::thread::spawn(move || {
-        for (number, stream) in listener.incoming().enumerate() {
-            let mut stream = BufReader::new(stream.unwrap());
+        for (number, stream) in listener.incoming().flatten().filter(is_plain_http).enumerate() {
+            let mut stream = BufReader::new(stream);
             let mut head = String::new();
             while !head.ends_with("\r\n\r\n") {
                 assert!(stream.read_line(&mut head).unwrap() > 0, "{head}");
@@ -80,6 +80,23 @@ pub fn receiver(responses: &'static [&'static str]) -> (String, Receiver<Deliver
         }
     });
     (address, deliveries)
+}
+
+/// Excludes the TLS clients of other tests, which may still retry a port that has been reused.
+fn is_plain_http(stream: &TcpStream) -> bool {
+    let mut first = [0];
+    stream.peek(&mut first).is_ok() && first[0].is_ascii_uppercase()
+}
+
+#[test]
+fn receiver_ignores_stray_connections() {
+    let (url, deliveries) = receiver(&[]);
+    let request = b"POST / HTTP/1.1\r\nContent-Length: 1\r\n\r\n7";
+    for bytes in [&b""[..], b"\x16\x03\x01\xff\n", request] {
+        let mut stream = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
+        stream.write_all(bytes).unwrap();
+    }
+    assert_eq!(deliveries.recv_timeout(DELIVERY_TIMEOUT).unwrap().body, 7);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
