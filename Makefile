@@ -22,7 +22,7 @@ SUITES := scripts/run-suites
 BUILD := $(CARGO) build --locked --workspace --bin haltgate --example embedded
 # Selecting both packages lets the load generators reuse the dependencies of the binary.
 RELEASE := HALTGATE_ROCKSDB=source HALTGATE_TOOLCHAIN=release $(STEP) release \
-  $(CARGO) build --locked --release --package haltgate --package haltgate-bench
+  $(CARGO) build --locked --release --package haltgate --package haltgate-bench --features jemalloc
 export NEXT_FEATURES := haltgate-state-machine/next-version,haltgate-store/fault-injection
 PREFIX := $(HOME)/.local
 PROTO_BASELINE := baseline.binpb

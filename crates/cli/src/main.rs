@@ -27,8 +27,9 @@ use haltgate_terminal::output;
 use crate::args::Command;
 use crate::error::CliError;
 
-/// The process uses jemalloc, because a node makes thousands of small allocations per verdict on
+/// Optimized builds use jemalloc, because a node makes thousands of small allocations per verdict on
 /// many threads, and the system allocator does not return that memory to the operating system.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -33,10 +33,6 @@ use std::process::Command;
 use tests::fault_injector::FAULTS;
 use tracing_subscriber::fmt::format::Writer;
 
-/// The production allocator, which makes a seed run faster.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 /// The environment variable that contains the seed.
 const SEED_VARIABLE: &str = "HALTGATE_SIMULATE";
 /// The environment variable that enables the trace. Its value is the minimum level of the nodes'
