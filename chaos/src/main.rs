@@ -6,14 +6,12 @@
 #![expect(clippy::expect_used, reason = "any failure here should fail the run")]
 
 use std::io::{BufRead as _, BufReader};
-use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
 
 use chaos::faults::FAULTS;
 use chaos::run::fault_schedule::Scenario;
-use chaos::run::results_log::ResultsLog;
 use chaos::run::{self, RESULT_PREFIX, Run};
 use clap::{Args, Parser};
 
@@ -24,11 +22,6 @@ enum Chaos {
     Run(RunArgs),
     /// List the scenarios.
     List,
-    /// Print the totals of a results log.
-    Sum {
-        /// The results log to read.
-        results_log: PathBuf,
-    },
     /// Perform one run inside the namespaces that `run` has created.
     #[command(hide = true)]
     Inside {
@@ -48,9 +41,9 @@ struct RunArgs {
     /// Run every single-fault scenario.
     #[arg(long, conflicts_with = "scenarios")]
     all: bool,
-    /// The first seed. Defaults to 1, or to the next unused seed in the results log.
-    #[arg(long)]
-    seed: Option<u64>,
+    /// The first seed.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
     /// The number of seeds to run for each scenario.
     #[arg(long, default_value_t = 1)]
     seeds: u64,
@@ -66,19 +59,12 @@ struct RunArgs {
     /// The number of runs to perform concurrently.
     #[arg(long, default_value_t = 1)]
     parallel: usize,
-    /// Append the result of each run to this file.
-    #[arg(long, requires = "commit")]
-    results_log: Option<PathBuf>,
-    /// The commit that the binaries were built from, for the results log.
-    #[arg(long, requires = "results_log")]
-    commit: Option<String>,
 }
 
 fn main() -> ExitCode {
     match Chaos::parse() {
         Chaos::Run(args) => return run_all(&args),
         Chaos::List => Scenario::all().for_each(|scenario| println!("{scenario}")),
-        Chaos::Sum { results_log } => println!("{}", ResultsLog(&results_log).sum()),
         Chaos::Inside {
             scenario,
             seed,
@@ -99,16 +85,13 @@ fn run_all(args: &RunArgs) -> ExitCode {
         eprintln!("error: chaos must run as root, because it creates namespaces and mounts file systems");
         return ExitCode::FAILURE;
     }
-    let results_log = args.results_log.as_deref().map(ResultsLog);
     let scenarios = match args.all {
         true => FAULTS.iter().map(Scenario::Single).collect(),
         false => args.scenarios.clone(),
     };
-    let runs = scenarios.into_iter().flat_map(|scenario| {
-        let next = || results_log.map_or(1, |results_log| results_log.next_seed(scenario));
-        let first = args.seed.unwrap_or_else(next);
-        (first..first + args.seeds).map(move |seed| (scenario, seed))
-    });
+    let runs = scenarios
+        .into_iter()
+        .flat_map(|scenario| (args.seed..args.seed + args.seeds).map(move |seed| (scenario, seed)));
     // The worker threads take runs from a shared queue, and record the failures.
     let (runs, failed) = (Mutex::new(runs), Mutex::new(Vec::new()));
     let next = || {
@@ -119,9 +102,6 @@ fn run_all(args: &RunArgs) -> ExitCode {
     let worker = || {
         while let Some((scenario, seed)) = next() {
             let result = run_isolated(args, scenario, seed);
-            if let Some((results_log, commit)) = results_log.zip(args.commit.as_deref()) {
-                results_log.append(commit, scenario, seed, args.parallel, &result);
-            }
             if !result.starts_with("ok ") {
                 let failure = format!("chaos run {scenario} --seed {seed}: {result}");
                 failed

@@ -9,7 +9,6 @@ mod invariants;
 mod leak_detection;
 mod linearizability;
 mod report;
-pub mod results_log;
 
 use std::ops::Range;
 use std::path::PathBuf;

@@ -22,7 +22,7 @@ type Fault = fn(&mut FaultInjector, &mut Sim, String) -> Option<()>;
 /// Undoes a fault.
 type Repair = Box<dyn FnOnce(&mut Sim)>;
 
-/// All kinds of faults, with the names under which they appear in traces and in the results log.
+/// All kinds of faults, with the names under which they appear in traces and in event counts.
 pub const FAULTS: [(&str, Fault); 19] = [
     ("crash", FaultInjector::crash),
     ("targeted-crash", FaultInjector::schedule_crash),

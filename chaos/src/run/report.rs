@@ -99,7 +99,7 @@ fn format_millis(durations: &[Duration]) -> String {
     formatted.join("/")
 }
 
-/// Prints the report, and returns the response and fault counts for the results log.
+/// Prints the report, and returns the response and fault counts for the result line.
 pub fn print(
     injected: &[InjectedFault],
     baseline_periods: &[Range<Instant>],
@@ -163,7 +163,7 @@ pub fn print(
 }
 
 /// Checks the latency limits of a single-fault scenario, and returns its measurements for the
-/// results log.
+/// result line.
 pub fn check_single_fault(
     fault: &Fault,
     injected: &[InjectedFault],
