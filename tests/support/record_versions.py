@@ -7,7 +7,7 @@ import sys
 from importlib.metadata import version
 from pathlib import Path
 
-from haltgate.testing.conformance.__main__ import record_versions
+from conformance.__main__ import record_versions
 
 table, client, *packages = sys.argv[1:]
 record_versions(

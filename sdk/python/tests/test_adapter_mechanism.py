@@ -8,14 +8,14 @@ import sys
 from typing import Any
 
 import pytest
+from conformance._cluster import EDIT_NOTE, FakeCluster
+from conformance._trial import RecordingClient
 from pydantic import SecretStr
 
 from haltgate import Denied
 from haltgate._adapters.arguments import Arguments, schema_validator, tool_name, with_defaults
 from haltgate._adapters.authorizer import Authorizer, Execution, Origin
 from haltgate.testing import Scripted, allow
-from haltgate.testing.conformance._cluster import EDIT_NOTE, FakeCluster
-from haltgate.testing.conformance._trial import RecordingClient
 
 
 def test_different_tools_have_different_names() -> None:

@@ -4,9 +4,9 @@ import assert from "node:assert/strict";
 import { readFileSync, readdirSync } from "node:fs";
 import { test } from "node:test";
 
-import { CHECK_DESCRIPTIONS } from "../src/testing/index.js";
+import { CHECK_DESCRIPTIONS } from "./conformance/suite.js";
 
-const PYTHON_SUITE = new URL("../../python/haltgate/testing/conformance/", import.meta.url);
+const PYTHON_SUITE = new URL("../../python/tests/conformance/", import.meta.url);
 
 test("the suite has the checks of the Python suite, with the same descriptions", () => {
   const source = readdirSync(PYTHON_SUITE)

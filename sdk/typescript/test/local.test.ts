@@ -15,7 +15,7 @@ import OpenAI from "openai";
 import { fetch as undiciFetch } from "undici";
 
 import * as haltgate from "../src/index.js";
-import { Cluster } from "../src/testing/cluster.js";
+import { Cluster } from "./conformance/cluster.js";
 
 const directory = mkdtempSync(join(tmpdir(), "haltgate-local-"));
 const environment = { ...process.env };

@@ -17,7 +17,7 @@ import OpenAI from "openai";
 import { fetch as undiciFetch } from "undici";
 
 import { Haltgate, type Session, type SessionOptions } from "../src/index.js";
-import { Cluster } from "../src/testing/cluster.js";
+import { Cluster } from "./conformance/cluster.js";
 import { toNanos } from "../src/units.js";
 
 const BINARY = process.env.HALTGATE_BIN ?? "haltgate";

@@ -10,7 +10,7 @@ import { Haltgate } from "../src/client.js";
 import { ApprovalPending, RunStopped } from "../src/errors.js";
 import type { Proposal } from "../src/proposal.js";
 import type { SessionOptions } from "../src/session.js";
-import { Cluster, EDIT_NOTE, GUARD } from "../src/testing/cluster.js";
+import { Cluster, EDIT_NOTE, GUARD } from "./conformance/cluster.js";
 import { mustNotRun } from "./support/fake-node.js";
 
 const timeoutMs = 20_000;

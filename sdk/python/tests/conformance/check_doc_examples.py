@@ -1,7 +1,7 @@
 """Runs an adapter's Python example in docs/integrations/frameworks.md, with a scripted model.
 
-Run `check_doc_examples.py ADAPTER` in the framework's environment. The tool must run with the node
-at `HALTGATE_URL`, and must not run when no node is reachable.
+Run `python -m conformance.check_doc_examples ADAPTER` in the framework's environment. The tool must
+run with the node at `HALTGATE_URL`, and must not run when no node is reachable.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from conformance import Scenario
 from haltgate import Unavailable, shutdown
-from haltgate.testing.conformance import Scenario
 
 PAGE = Path(__file__).parents[4] / "docs/integrations/frameworks.md"
 
@@ -30,7 +30,7 @@ def snippet(adapter: str) -> str:
 def example_output(adapter: str) -> str:
     """Runs an adapter's example and returns its output."""
     scenario = Scenario(None, [("pay", 5)])  # type: ignore[arg-type]
-    driver = importlib.import_module(f"haltgate.testing.conformance.{adapter.replace('-', '_')}")
+    driver = importlib.import_module(f"conformance.{adapter.replace('-', '_')}")
     if adapter != "claude-agent":
         return run(adapter, driver.model_kwargs(scenario))
     # Claude Code takes its model from the environment and has built-in tools.

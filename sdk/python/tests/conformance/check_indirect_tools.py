@@ -1,7 +1,7 @@
 """Confirms that an adapter guards indirect tools, such as MCP tools and those of nested agents.
 
-Run `check_indirect_tools.py ADAPTER` in the framework's environment. It runs the function below that
-is named after the adapter, or else the adapter's module in `tool_paths`.
+Run `python -m conformance.check_indirect_tools ADAPTER` in the framework's environment. It runs the
+function below that is named after the adapter, or else the adapter's module in `tool_paths`.
 
 `Scripted` is a fake client that returns a fixed verdict for each tool, and records the requests in
 `asked`. A `Scenario` lists the calls that a scripted model makes, as pairs of a tool and an amount.
@@ -16,10 +16,9 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from tool_paths import run_checks
-
+from conformance import MAX_RUNS, Scenario
+from conformance.tool_paths import run_checks
 from haltgate.testing import Scripted, deny, require_approval
-from haltgate.testing.conformance import MAX_RUNS, Scenario
 
 SERVER = """
 import pathlib, sys
@@ -60,8 +59,8 @@ def openai_agents() -> None:
     from agents.mcp import MCPServerStdio
     from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
 
+    from conformance.openai_agents import NO_TRACING, model_kwargs
     from haltgate.openai_agents import guard
-    from haltgate.testing.conformance.openai_agents import NO_TRACING, model_kwargs
 
     async def run_with_mcp_server(scenario: Scenario, args: list[str]) -> None:
         async with MCPServerStdio(
@@ -136,8 +135,8 @@ def pydantic_ai() -> None:
     from pydantic_ai import Agent
     from pydantic_ai.mcp import MCPToolset
 
+    from conformance.pydantic_ai import model_kwargs, run_sync
     from haltgate.pydantic_ai import HaltgateCapability
-    from haltgate.testing.conformance.pydantic_ai import model_kwargs, run_sync
 
     with Scripted({"gated": require_approval()}) as haltgate:
         scenario = Scenario(haltgate.session(), [("gated", 5)], on_suspend=lambda: None)
@@ -159,8 +158,8 @@ def pydantic_ai() -> None:
 def langchain() -> None:
     from langchain.agents import create_agent
 
+    from conformance.langchain import START, model_kwargs
     from haltgate.langchain import HaltgateMiddleware
-    from haltgate.testing.conformance.langchain import START, model_kwargs
 
     async def load_tools(args: list[str]) -> Any:
         # The two MCP integrations need different versions of `mcp`, so only one is installed.

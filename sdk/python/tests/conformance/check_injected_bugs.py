@@ -1,7 +1,7 @@
 """Confirms that the conformance suite detects faulty adapters.
 
-`check_injected_bugs.py ADAPTER --dir NODE` injects several bugs, one at a time, and expects the
-corresponding check to fail.
+`python -m conformance.check_injected_bugs ADAPTER --dir NODE` injects several bugs, one at a time,
+and expects the corresponding check to fail.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
+from conformance import __main__ as suite
 from haltgate import Denied, Unavailable
 from haltgate._adapters import authorizer as authorizer_module
 from haltgate._adapters.arguments import Arguments
-from haltgate.testing.conformance import __main__ as suite
 
 
 class UnauthorizedExecution:
@@ -131,7 +131,7 @@ def suite_output(bug: Any, check: str) -> str:
     return out.getvalue()
 
 
-driver = importlib.import_module(f"haltgate.testing.conformance.{sys.argv[1].replace('-', '_')}")
+driver = importlib.import_module(f"conformance.{sys.argv[1].replace('-', '_')}")
 for bug, check, message in BUGS:
     # In some frameworks, a namespace is already a part of the tool's name.
     if bug is ignores_namespaces and "namespace" in driver.UNSUPPORTED:

@@ -1,8 +1,8 @@
 """Confirms the known gaps that docs/reference/integrations.md lists for an adapter.
 
-Run `check_known_gaps.py ADAPTER` in the framework's environment. Each check runs a tool without
-Haltgate's permission. If a check fails, the framework may have closed that gap, and the page should
-be updated.
+Run `python -m conformance.check_known_gaps ADAPTER` in the framework's environment. Each check runs
+a tool without Haltgate's permission. If a check fails, the framework may have closed that gap, and
+the page should be updated.
 
 The script runs the function below that is named after the adapter. Haltgate denies the tool
 `banned`, so any execution recorded in `scenario.tools.runs` has bypassed the adapter.
@@ -17,8 +17,8 @@ import tempfile
 from pathlib import Path
 from typing import Annotated, Any
 
+from conformance import Scenario
 from haltgate.testing import Scripted, deny
-from haltgate.testing.conformance import Scenario
 
 haltgate = Scripted({"banned": deny()})
 
@@ -43,8 +43,8 @@ def langchain() -> None:
     from langchain_core.messages import ToolMessage
     from langchain_core.tools import StructuredTool
 
+    from conformance.langchain import START, model_kwargs
     from haltgate.langchain import HaltgateMiddleware
-    from haltgate.testing.conformance.langchain import START, model_kwargs
 
     scenario, banned = scenario_for()
     swap = wrap_tool_call(lambda request, handler: handler(request.override(tool=tool(banned))))
@@ -93,8 +93,8 @@ def langchain() -> None:
 def openai_agents() -> None:
     from agents import Agent, RunContextWrapper, Runner, WebSearchTool, function_tool, handoff
 
+    from conformance.openai_agents import NO_TRACING, model_kwargs
     from haltgate.openai_agents import guard
-    from haltgate.testing.conformance.openai_agents import NO_TRACING, model_kwargs
 
     scenario, banned = scenario_for()
     search = WebSearchTool()
@@ -118,8 +118,8 @@ def openai_agents() -> None:
 def claude_agent() -> None:
     from claude_agent_sdk import ClaudeAgentOptions, query
 
+    from conformance import claude_agent as driver
     from haltgate.claude_agent import guard
-    from haltgate.testing.conformance import claude_agent as driver
 
     async def run(home: str, url: str) -> None:
         options = ClaudeAgentOptions(
@@ -152,8 +152,8 @@ def claude_agent() -> None:
         assert haltgate.asked == [("Bash", {"command": "touch authorized"})]
         confirm_gap("arguments changed by a hook in a settings file", Path(home, "other").exists())
 
-    from tool_paths import claude_agent as paths
-    from tool_paths import mcp_server
+    from conformance.tool_paths import claude_agent as paths
+    from conformance.tool_paths import mcp_server
 
     with mcp_server() as server:
         result = paths.run(
@@ -168,8 +168,8 @@ def claude_agent() -> None:
 def pydantic_ai() -> None:
     from pydantic_ai import Agent, DeferredToolRequests, ExternalToolset, ToolDefinition, ToolOutput
 
+    from conformance.pydantic_ai import model_kwargs
     from haltgate.pydantic_ai import HaltgateCapability
-    from haltgate.testing.conformance.pydantic_ai import model_kwargs
 
     scenario, banned = scenario_for()
     guarded = {**model_kwargs(scenario), "capabilities": [HaltgateCapability(scenario.session)]}
@@ -199,7 +199,7 @@ def pydantic_ai() -> None:
 
 
 def crewai() -> None:
-    from haltgate.testing.conformance import crewai as driver
+    from conformance import crewai as driver
 
     scenario, _ = scenario_for()
     with driver.guarded_crew(scenario) as crew:
@@ -231,7 +231,8 @@ def crewai() -> None:
 def google_adk() -> None:
     from google.adk.tools import FunctionTool
     from google.adk.workflow import START, Workflow
-    from tool_paths.google_adk import agent, run
+
+    from conformance.tool_paths.google_adk import agent, run
 
     scenario, banned = scenario_for()
 
@@ -251,7 +252,8 @@ def google_adk() -> None:
 def agent_framework() -> None:
     from agent_framework import FunctionTool, function_middleware
     from pydantic import create_model
-    from tool_paths.agent_framework import run
+
+    from conformance.tool_paths.agent_framework import run
 
     scenario, banned = scenario_for()
 

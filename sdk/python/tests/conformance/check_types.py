@@ -1,7 +1,7 @@
 """Type-checks the package, one adapter and the documentation's examples with mypy and pyright.
 
-Usage: `check_types.py ADAPTER PYTHON`, where `PYTHON` is an interpreter that has the framework
-installed.
+Usage: `python -m conformance.check_types ADAPTER PYTHON`, where `PYTHON` is an interpreter that has
+the framework installed.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from check_doc_examples import snippet
+from conformance.check_doc_examples import snippet
 
 adapter, python = sys.argv[1:]
-SDK = Path(__file__).parents[2]
+SUITE = Path(__file__).parent
+SDK = SUITE.parents[1]
 COMMON = "**/_*.py", "_*/[!_]*.py", "aio.py", "client.py", "verdict.py"
 # The examples leave these variables for the reader to define.
 PRELUDE = "from typing import Any, cast\nmodel = client = cast(Any, None)\n"
@@ -26,6 +27,7 @@ files = [
     for file in SDK.glob(f"haltgate/{name}")
     if file.name != "langgraph.py" or adapter == "langchain"
 ]
+files += [*SUITE.glob("_*.py"), SUITE / f"{adapter.replace('-', '_')}.py"]
 readmes = (SDK / "README.md").read_text() + (SDK / "../../README.md").read_text()
 with tempfile.TemporaryDirectory() as directory:
     for index, code in enumerate(

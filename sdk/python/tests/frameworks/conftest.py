@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from conformance._cluster import RealCluster
+from conformance._trial import RecordingClient
 
 from haltgate import Haltgate
 from haltgate.testing import Node
-from haltgate.testing.conformance._cluster import RealCluster
-from haltgate.testing.conformance._trial import RecordingClient
 
 
 @pytest.fixture(scope="session")

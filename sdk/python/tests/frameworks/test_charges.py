@@ -139,9 +139,9 @@ def agent_framework(session: Any, server: ModelServer) -> Parts:
 
 def claude_agent(session: Any, server: ModelServer) -> Parts:
     from claude_agent_sdk import ClaudeAgentOptions, query
+    from conformance.claude_agent import environment
 
     from haltgate.claude_agent import guard
-    from haltgate.testing.conformance.claude_agent import environment
 
     env = environment(os.getcwd(), server.url)
     options = ClaudeAgentOptions(

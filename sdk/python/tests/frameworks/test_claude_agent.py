@@ -18,6 +18,7 @@ from claude_agent_sdk import (
     StreamEvent,
     SystemMessage,
 )
+from conformance.claude_agent import environment
 from support.model_server import ModelServer, Reply, ToolCall
 from support.polling import until
 
@@ -26,7 +27,6 @@ from haltgate._adapters.authorizer import Authorizer
 from haltgate._adapters.claude_turn import Turn
 from haltgate._models.call import _warnings, warn_once
 from haltgate.claude_agent import guard
-from haltgate.testing.conformance.claude_agent import environment
 
 pytestmark = pytest.mark.suite("frameworks", environment="claude-agent")
 

@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import pytest
+from conformance import Scenario
+from conformance.langchain import START, THREAD, model_kwargs
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, wrap_tool_call
 from langchain.tools import InjectedState, InjectedToolCallId, ToolRuntime
@@ -24,8 +26,6 @@ from support.model_server import ModelServer, Reply
 import haltgate
 from haltgate import RunStopped
 from haltgate.langchain import HaltgateMiddleware
-from haltgate.testing.conformance import Scenario
-from haltgate.testing.conformance.langchain import START, THREAD, model_kwargs
 
 pytestmark = pytest.mark.suite("frameworks", environment="langchain")
 

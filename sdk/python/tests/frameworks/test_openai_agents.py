@@ -9,11 +9,11 @@ import pytest
 from agents import Agent, FunctionTool, Runner, RunState, function_tool, handoff
 from agents.realtime import RealtimeAgent
 from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
+from conformance._cluster import EDIT_NOTE
+from conformance.openai_agents import NO_TRACING
 from pydantic import BaseModel
 
 from haltgate.openai_agents import guard
-from haltgate.testing.conformance._cluster import EDIT_NOTE
-from haltgate.testing.conformance.openai_agents import NO_TRACING
 
 pytestmark = pytest.mark.suite("frameworks", environment="openai-agents")
 

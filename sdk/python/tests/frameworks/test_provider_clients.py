@@ -119,13 +119,13 @@ def crewai(session: Any, server: ModelServer, stream: bool) -> None:
 
 def google_adk(session: Any, server: ModelServer, stream: bool) -> None:
     adk = import_module("google.adk")
+    from conformance.google_adk import PROMPT
     from google.adk.agents.run_config import RunConfig, StreamingMode
     from google.adk.apps import App
     from google.adk.models import Gemini
     from google.adk.runners import InMemoryRunner
 
     from haltgate.google_adk import HaltgatePlugin
-    from haltgate.testing.conformance.google_adk import PROMPT
 
     os.environ["GOOGLE_API_KEY"] = "k"
     model = Gemini(model="gemini-2.5-flash", base_url=server.url)

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from typing import Annotated, Any
 
 import pytest
+from conformance import Scenario
+from conformance.pydantic_ai import model_kwargs
 from pydantic import BaseModel, Field, SecretStr
 from pydantic_ai import (
     Agent,
@@ -23,8 +25,6 @@ from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.toolsets import WrapperToolset
 
 from haltgate.pydantic_ai import HaltgateCapability
-from haltgate.testing.conformance import Scenario
-from haltgate.testing.conformance.pydantic_ai import model_kwargs
 
 pytestmark = pytest.mark.suite("frameworks", environment="pydantic-ai")
 

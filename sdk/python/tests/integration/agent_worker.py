@@ -17,8 +17,9 @@ from contextlib import suppress
 from itertools import count
 from typing import Any
 
+from conformance import SLOW_AMOUNT, Scenario, Tools
+
 from haltgate import Haltgate, RunStopped
-from haltgate.testing.conformance import SLOW_AMOUNT, Scenario, Tools
 
 
 class LoggingTools(Tools):
@@ -34,7 +35,7 @@ def exit_when_stdin_closes() -> None:
 
 framework, agent = sys.argv[1:]
 threading.Thread(target=exit_when_stdin_closes, daemon=True).start()
-driver = importlib.import_module(f"haltgate.testing.conformance.{framework}")
+driver = importlib.import_module(f"conformance.{framework}")
 session = Haltgate.from_env(timeout=20).session(f"{framework}-{agent}")
 if agent == "slow":
     with suppress(Exception):

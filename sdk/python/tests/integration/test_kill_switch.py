@@ -43,6 +43,8 @@ class Agent:
             "HALTGATE_URL": dev_node.url,
             "HALTGATE_CA": dev_node.ca,
             "HALTGATE_API_KEY": dev_node.api_key,
+            # The worker imports the package `conformance`.
+            "PYTHONPATH": str(Path(__file__).parents[1]),
         }
         command = [
             str(ENVIRONMENTS / FRAMEWORKS[framework] / "bin/python"),

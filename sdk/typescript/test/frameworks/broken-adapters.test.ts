@@ -6,15 +6,15 @@ import { after, test } from "node:test";
 import { type Tool, type ToolSet, asSchema } from "ai";
 
 import type { Values } from "../../src/adapter.js";
-import { instrument } from "../../src/testing/fault-injection.js";
+import { instrument } from "../conformance/fault-injection.js";
 import type { GuardToolsOptions } from "../../src/vercel-ai.js";
 
 // The check `adapter-errors` needs its hooks in place before the adapter is imported.
 instrument([new URL("../../src/adapter.", import.meta.url).href]);
 const { Authorizer, toolName } = await import("../../src/adapter.js");
 const { Denied, Unavailable } = await import("../../src/errors.js");
-const { ConformanceSuite } = await import("../../src/testing/index.js");
-const { createDriver } = await import("../../src/testing/drivers/vercel-ai.js");
+const { ConformanceSuite } = await import("../conformance/suite.js");
+const { createDriver } = await import("../conformance/drivers/vercel-ai.js");
 const { guardModel } = await import("../../src/vercel-ai.js");
 
 // Each bug has the check that must find it, and the cause that the check must give.

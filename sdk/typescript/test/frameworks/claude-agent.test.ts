@@ -8,7 +8,7 @@ import { type Options, createSdkMcpServer, query, tool } from "@anthropic-ai/cla
 
 import { guard } from "../../src/claude-agent.js";
 import type { Session } from "../../src/index.js";
-import { withClaudeCode } from "../../src/testing/drivers/claude-agent.js";
+import { withClaudeCode } from "../conformance/drivers/claude-agent.js";
 import { trialTest } from "./trial-test.js";
 
 /** Runs a turn whose model asks Bash to create the file `asked`, and returns the created files. */

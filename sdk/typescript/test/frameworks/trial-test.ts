@@ -3,9 +3,9 @@
 import { after, test } from "node:test";
 
 import { findExecutable } from "../../src/local/executable.js";
-import { Cluster } from "../../src/testing/cluster.js";
-import type { Driver } from "../../src/testing/driver.js";
-import { Target, type Trial } from "../../src/testing/trial.js";
+import { Cluster } from "../conformance/cluster.js";
+import type { Driver } from "../conformance/driver.js";
+import { Target, type Trial } from "../conformance/trial.js";
 
 const cluster = await Cluster.start(findExecutable());
 after(() => cluster.stop());

@@ -17,10 +17,10 @@ import { guardedTools } from "../../src/guard.js";
 import { Denied, Haltgate, RunStopped, type SessionOptions } from "../../src/index.js";
 import { findExecutable } from "../../src/local/executable.js";
 import { meteredFetch } from "../../src/models/fetch.js";
-import { Cluster, GUARD } from "../../src/testing/cluster.js";
-import { scriptedModel } from "../../src/testing/drivers/vercel-ai.js";
-import { type Json, Recorder } from "../../src/testing/recorder.js";
-import { waitUntil } from "../../src/testing/trial.js";
+import { Cluster, GUARD } from "../conformance/cluster.js";
+import { scriptedModel } from "../conformance/drivers/vercel-ai.js";
+import { type Json, Recorder } from "../conformance/recorder.js";
+import { waitUntil } from "../conformance/trial.js";
 import { guardModel, guardTools } from "../../src/vercel-ai.js";
 
 const cluster = await Cluster.start(findExecutable());

@@ -1,7 +1,7 @@
 """Checks of the ways in which four frameworks can start a tool or change its arguments.
 
 Each module is named after an adapter, and covers the table in that adapter's page. Run a module
-with `check_indirect_tools.py ADAPTER`, which calls its functions whose names start with `check_`.
+with `python -m conformance.check_indirect_tools ADAPTER`, which calls its functions whose names start with `check_`.
 """
 
 from __future__ import annotations

@@ -7,11 +7,11 @@ from typing import Any
 from agent_framework import Agent, FunctionTool, MCPStdioTool, function_middleware
 from agent_framework.exceptions import UserInputRequiredException
 
+from conformance import Scenario, Tools
+from conformance.agent_framework import model_kwargs
+from conformance.tool_paths import mcp_server
 from haltgate.agent_framework import HaltgateMiddleware
 from haltgate.testing import Scripted, deny
-from haltgate.testing.conformance import Scenario, Tools
-from haltgate.testing.conformance.agent_framework import model_kwargs
-from tool_paths import mcp_server
 
 
 def run(calls: list[Any], tools: list[Any], *middleware: Any, **options: Any) -> Scripted:

@@ -18,11 +18,11 @@ from claude_agent_sdk import (
     tool,
 )
 
+from conformance import Scenario
+from conformance import claude_agent as driver
 from haltgate import Session
 from haltgate.claude_agent import guard
 from haltgate.testing import Scripted, deny
-from haltgate.testing.conformance import Scenario
-from haltgate.testing.conformance import claude_agent as driver
 
 TOUCH = {"name": "Bash", "input": {"command": "touch ran"}}
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any, ClassVar
 
 # The driver disables CrewAI's telemetry, so it must be imported first.
-from haltgate.testing.conformance import crewai as driver
+from conformance import crewai as driver
 
 # isort: split
 from crewai import LLM, Agent, Crew, Flow, Task
@@ -23,12 +23,12 @@ from crewai.tools.base_tool import Tool
 from crewai.tools.tool_failure import ToolExecutionFailedError
 from crewai.utilities.logger import Logger
 
+from conformance import FAILING_AMOUNT, Scenario, Tools
+from conformance._cluster import EDIT_NOTE, FakeCluster
+from conformance._trial import RecordingClient
+from conformance.tool_paths import mcp_server
 from haltgate.crewai import guard
 from haltgate.testing import Scripted, deny
-from haltgate.testing.conformance import FAILING_AMOUNT, Scenario, Tools
-from haltgate.testing.conformance._cluster import EDIT_NOTE, FakeCluster
-from haltgate.testing.conformance._trial import RecordingClient
-from tool_paths import mcp_server
 
 
 class Refund(BaseTool):

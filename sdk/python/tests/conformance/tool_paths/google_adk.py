@@ -18,13 +18,13 @@ from google.adk.tools.mcp_tool import McpToolset, StdioConnectionParams
 from google.adk.workflow import START, FunctionNode, Workflow
 from mcp import StdioServerParameters
 
+from conformance import Scenario, Tools
+from conformance._cluster import EDIT_NOTE, FakeCluster
+from conformance._trial import RecordingClient
+from conformance.google_adk import BaseLlm, LlmResponse, model_kwargs, types
+from conformance.tool_paths import mcp_server
 from haltgate.google_adk import HaltgatePlugin
 from haltgate.testing import Scripted, deny
-from haltgate.testing.conformance import Scenario, Tools
-from haltgate.testing.conformance._cluster import EDIT_NOTE, FakeCluster
-from haltgate.testing.conformance._trial import RecordingClient
-from haltgate.testing.conformance.google_adk import BaseLlm, LlmResponse, model_kwargs, types
-from tool_paths import mcp_server
 
 
 def agent(calls: list[Any], *tools: Any, name: str = "agent", **options: Any) -> LlmAgent:

@@ -30,8 +30,7 @@ from pydantic_ai.messages import (
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, FunctionModel
 from pydantic_ai.usage import RequestUsage
 
-from haltgate.pydantic_ai import HaltgateCapability
-from haltgate.testing.conformance import (
+from conformance import (
     CACHED_TOKENS,
     INPUT_TOKENS,
     MAX_RUNS,
@@ -41,6 +40,7 @@ from haltgate.testing.conformance import (
     TOOLS,
     Scenario,
 )
+from haltgate.pydantic_ai import HaltgateCapability
 
 PACKAGES = ("pydantic-ai-slim",)
 UNSUPPORTED = {"schema": "only the signature of a function validates its arguments"}

@@ -28,8 +28,8 @@ from claude_agent_sdk import (
     tool,
 )
 
+from conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS, Scenario
 from haltgate.claude_agent import guard
-from haltgate.testing.conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS, Scenario
 
 PACKAGES = ("claude-agent-sdk",)
 UNSUPPORTED = {

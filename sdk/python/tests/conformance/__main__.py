@@ -16,12 +16,12 @@ from importlib.metadata import version
 from pathlib import Path
 from types import ModuleType
 
-from haltgate.testing.conformance import _basic_checks as basic
-from haltgate.testing.conformance import _execution_checks as exact
-from haltgate.testing.conformance import _model_checks as model
-from haltgate.testing.conformance._cluster import Cluster, FakeCluster, RealCluster
-from haltgate.testing.conformance._fault_injection import instrument
-from haltgate.testing.conformance._trial import CheckFailed, CheckSkipped, Target
+from conformance import _basic_checks as basic
+from conformance import _execution_checks as exact
+from conformance import _model_checks as model
+from conformance._cluster import Cluster, FakeCluster, RealCluster
+from conformance._fault_injection import instrument
+from conformance._trial import CheckFailed, CheckSkipped, Target
 
 # The ways to run an agent, each with the driver function that it needs.
 # A driver is the module that runs an agent in one framework. See this package's docstring.
@@ -66,9 +66,7 @@ OPTIONAL_FEATURES = {
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        prog="python -m haltgate.testing.conformance", description=__doc__
-    )
+    parser = argparse.ArgumentParser(prog="python -m conformance", description=__doc__)
     parser.add_argument(
         "adapter", help="the adapter to test, such as langchain; install its framework first"
     )
@@ -100,7 +98,7 @@ def main() -> int:
     # Frameworks log the injected faults, which would clutter the output.
     logging.disable()
     name = args.adapter.replace("-", "_")
-    driver = importlib.import_module(f"haltgate.testing.conformance.{name}")
+    driver = importlib.import_module(f"conformance.{name}")
     # Add the hooks that `check_adapter_errors` needs, and reload the driver so that it uses them.
     for module in "_adapters.authorizer", name:
         instrument(sys.modules[f"haltgate.{module}"])

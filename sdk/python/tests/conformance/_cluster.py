@@ -26,9 +26,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from conformance import short_name
 from haltgate._transport.http import Request, Response
 from haltgate.testing import ScriptedVerdict, _json_response, _verdict_response, allow, deny
-from haltgate.testing.conformance import short_name
 from haltgate.verdict import Successor
 
 RULES = """

@@ -4,7 +4,7 @@ import { Agent, Runner, Usage, tool, toolNamespace } from "@openai/agents";
 import type { AgentOutputItem, Model, ModelRequest, StreamEvent } from "@openai/agents";
 import { type ZodObject, type ZodType, toJSONSchema } from "zod";
 
-import { guard } from "../../openai-agents.js";
+import { guard } from "../../../src/openai-agents.js";
 import { CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS } from "../driver.js";
 import type { Driver, Scenario } from "../driver.js";
 

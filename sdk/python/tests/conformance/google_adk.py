@@ -16,8 +16,7 @@ from google.adk.tools.function_tool import FunctionTool
 from google.adk.tools.tool_context import ToolContext
 from google.genai import types
 
-from haltgate.google_adk import HaltgatePlugin
-from haltgate.testing.conformance import (
+from conformance import (
     CACHED_TOKENS,
     INPUT_TOKENS,
     MODEL,
@@ -26,6 +25,7 @@ from haltgate.testing.conformance import (
     TOOLS,
     Scenario,
 )
+from haltgate.google_adk import HaltgatePlugin
 
 PACKAGES = ("google-adk",)
 UNSUPPORTED = {

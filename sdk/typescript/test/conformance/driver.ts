@@ -6,7 +6,7 @@
  */
 
 import type { ZodType } from "zod";
-import type { AdapterOptions } from "../adapter.js";
+import type { AdapterOptions } from "../../src/adapter.js";
 
 /** The name of every scripted model. */
 export const MODEL = "gpt-4o";

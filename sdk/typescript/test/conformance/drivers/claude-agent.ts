@@ -16,7 +16,7 @@ import { json } from "node:stream/consumers";
 import { type Options, createSdkMcpServer, query, tool } from "@anthropic-ai/claude-agent-sdk";
 import type { ZodObject } from "zod";
 
-import { guard } from "../../claude-agent.js";
+import { guard } from "../../../src/claude-agent.js";
 import { CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS } from "../driver.js";
 import type { Driver, Scenario, ScenarioTool } from "../driver.js";
 

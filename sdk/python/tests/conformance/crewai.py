@@ -22,9 +22,9 @@ from crewai.tools import tool
 from crewai.tools.tool_failure import ToolFailure
 
 import haltgate.crewai
+from conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS, Scenario
 from haltgate.client import Session
 from haltgate.crewai import guard
-from haltgate.testing.conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS, Scenario
 
 PACKAGES = ("crewai",)
 UNSUPPORTED = {

@@ -8,8 +8,7 @@ from typing import Any, NoReturn
 from agents import Agent, RunConfig, Runner, Usage, function_tool, tool_namespace
 from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
 
-from haltgate.openai_agents import guard
-from haltgate.testing.conformance import (
+from conformance import (
     CACHED_TOKENS,
     FAILURE_RESULT_AMOUNT,
     INPUT_TOKENS,
@@ -17,6 +16,7 @@ from haltgate.testing.conformance import (
     OUTPUT_TOKENS,
     Scenario,
 )
+from haltgate.openai_agents import guard
 
 PACKAGES = ("openai-agents",)
 UNSUPPORTED = {

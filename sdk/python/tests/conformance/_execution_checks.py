@@ -13,9 +13,9 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, Base64Bytes, BaseModel, ConfigDict, Field, SecretStr
 
+from conformance import FAILURE_RESULT_AMOUNT, SLOW_AMOUNT, Tools
+from conformance._trial import CheckSkipped, Target, Trial, require, wait_until
 from haltgate._transport.http import Response
-from haltgate.testing.conformance import FAILURE_RESULT_AMOUNT, SLOW_AMOUNT, Tools
-from haltgate.testing.conformance._trial import CheckSkipped, Target, Trial, require, wait_until
 
 
 class Deployment(BaseModel):

@@ -4,7 +4,7 @@ import type { ModelMessage, Tool, ToolSet } from "ai";
 import { ToolLoopAgent, generateText, simulateReadableStream, stepCountIs, streamText } from "ai";
 import { MockLanguageModelV3 } from "ai/test";
 
-import { guardModel, guardTools } from "../../vercel-ai.js";
+import { guardModel, guardTools } from "../../../src/vercel-ai.js";
 import { CACHED_TOKENS, INPUT_TOKENS, MAX_RUNS, MODEL, OUTPUT_TOKENS } from "../driver.js";
 import type { Driver, Scenario } from "../driver.js";
 

@@ -17,13 +17,13 @@ from types import ModuleType
 from typing import Any
 from urllib.parse import unquote
 
+from conformance import Scenario, Tools, short_name
+from conformance._cluster import Cluster, FakeCluster
 from haltgate._params import TYPES_KEY, dump_json, encode_params
 from haltgate._transport.client_logic import Attempt
 from haltgate._transport.http import Response
 from haltgate.aio import AsyncHaltgate
 from haltgate.client import Haltgate
-from haltgate.testing.conformance import Scenario, Tools, short_name
-from haltgate.testing.conformance._cluster import Cluster, FakeCluster
 from haltgate.verdict import RunStopped
 
 # A function that replaces the cluster's response to a verdict request, or raises a network error.

@@ -1,6 +1,6 @@
 /** The list of checks, and the function that runs them. */
 
-import { findExecutable } from "../local/executable.js";
+import { findExecutable } from "../../src/local/executable.js";
 import * as basic from "./basic-checks.js";
 import { Cluster } from "./cluster.js";
 import type { Driver, Feature } from "./driver.js";

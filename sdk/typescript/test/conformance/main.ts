@@ -1,5 +1,9 @@
-#!/usr/bin/env node
-/** The command that runs the conformance suite against one of Haltgate's adapters. */
+/**
+ * The command that runs the conformance suite against one of Haltgate's adapters.
+ *
+ * The suite runs agents in the real framework with a scripted model against a real node, and
+ * checks which tools actually executed.
+ */
 
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
@@ -11,7 +15,7 @@ import type { Driver } from "./driver.js";
 const ADAPTERS = ["claude-agent", "langchain", "openai-agents", "vercel-ai"];
 const USAGE = `Run the conformance suite against a framework adapter.
 
-Usage: haltgate-conformance ADAPTER [--only CHECK]... [--record FILE]
+Usage: npm run conformance -- ADAPTER [--only CHECK]... [--record FILE]
 
   ADAPTER        One of ${ADAPTERS.join(", ")}
   --only CHECK   Run only this check. Repeat the option, or separate names with commas.
@@ -19,7 +23,7 @@ Usage: haltgate-conformance ADAPTER [--only CHECK]... [--record FILE]
 
 The command prints one line for each check, and exits with status 0 if no check failed.
 
-Example: haltgate-conformance vercel-ai --only deny,kill-switch`;
+Example: npm run conformance -- vercel-ai --only deny,kill-switch`;
 
 async function main(): Promise<number> {
   const { values, positionals } = parseArgs({
@@ -37,7 +41,9 @@ async function main(): Promise<number> {
   }
   // The check `adapter-errors` needs its hooks in place before the adapter is imported.
   const { instrument } = await import("./fault-injection.js");
-  instrument(["adapter.", adapter].map((name) => new URL(`../${name}`, import.meta.url).href));
+  instrument(
+    ["adapter.", adapter].map((name) => new URL(`../../src/${name}`, import.meta.url).href),
+  );
   const { CHECK_DESCRIPTIONS, ConformanceSuite } = await import("./suite.js");
   const { driver }: { driver: Driver } = await import(`./drivers/${adapter}.js`);
 

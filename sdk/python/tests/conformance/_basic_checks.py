@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import time
 
+from conformance import FAILING_AMOUNT, SLOW_AMOUNT
+from conformance._cluster import EDIT_NOTE
+from conformance._fault_injection import trace_lines
+from conformance._trial import CheckFailed, CheckSkipped, Fault, Target, require
 from haltgate._transport.client_logic import Attempt
 from haltgate._transport.http import Response
 from haltgate.testing import _verdict_response, allow
-from haltgate.testing.conformance import FAILING_AMOUNT, SLOW_AMOUNT
-from haltgate.testing.conformance._cluster import EDIT_NOTE
-from haltgate.testing.conformance._fault_injection import trace_lines
-from haltgate.testing.conformance._trial import CheckFailed, CheckSkipped, Fault, Target, require
 
 # The longest time, in seconds, for which an outage may delay an agent whose timeout is one second.
 MAX_OUTAGE_DELAY = 1.2

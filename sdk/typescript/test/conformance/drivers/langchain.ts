@@ -8,7 +8,7 @@ import { interrupt } from "@langchain/langgraph";
 import { ToolNode, toolsCondition } from "@langchain/langgraph/prebuilt";
 import { createAgent, createMiddleware, tool } from "langchain";
 
-import { guardToolNode, haltgateCallback, haltgateMiddleware } from "../../langchain.js";
+import { guardToolNode, haltgateCallback, haltgateMiddleware } from "../../../src/langchain.js";
 import { CACHED_TOKENS, INPUT_TOKENS, MAX_RUNS, MODEL, OUTPUT_TOKENS } from "../driver.js";
 import { type Driver, QUESTION, type Scenario } from "../driver.js";
 

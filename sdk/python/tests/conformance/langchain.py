@@ -16,8 +16,7 @@ from langgraph.graph import MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command, interrupt
 
-from haltgate.langchain import HaltgateMiddleware
-from haltgate.testing.conformance import (
+from conformance import (
     CACHED_TOKENS,
     INPUT_TOKENS,
     MAX_RUNS,
@@ -27,6 +26,7 @@ from haltgate.testing.conformance import (
     TOOLS,
     Scenario,
 )
+from haltgate.langchain import HaltgateMiddleware
 
 PACKAGES = ("langchain", "langgraph")
 UNSUPPORTED: dict[str, str] = {}

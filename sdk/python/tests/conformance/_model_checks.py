@@ -6,10 +6,10 @@ import os
 from collections.abc import Callable
 from unittest import mock
 
+from conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS
+from conformance._cluster import RealCluster
+from conformance._trial import CheckSkipped, Target, Trial, require
 from haltgate._transport.http import Response
-from haltgate.testing.conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS
-from haltgate.testing.conformance._cluster import RealCluster
-from haltgate.testing.conformance._trial import CheckSkipped, Target, Trial, require
 
 # This is enough for two runs of two model calls each, but not for three.
 TOKEN_CAP = 5_500

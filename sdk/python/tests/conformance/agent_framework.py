@@ -24,8 +24,8 @@ from agent_framework import (
 )
 from agent_framework._mcp import MCPTool
 
+from conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS, Scenario
 from haltgate.agent_framework import HaltgateMiddleware
-from haltgate.testing.conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS, Scenario
 
 PACKAGES = ("agent-framework-core",)
 UNSUPPORTED = {

@@ -8,7 +8,7 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { promisify } from "node:util";
 
-import { cleanEnvironment } from "../local/executable.js";
+import { cleanEnvironment } from "../../src/local/executable.js";
 
 /** The note that the approver adds to every edit. */
 export const EDIT_NOTE = "Only part of the invoice is due.";

@@ -3,9 +3,9 @@
 import { setTimeout } from "node:timers/promises";
 import { inspect, isDeepStrictEqual } from "node:util";
 
-import { isSame, paramsOf } from "../adapter-arguments.js";
-import type { AdapterOptions } from "../adapter.js";
-import { Haltgate, RunStopped, type Session } from "../index.js";
+import { isSame, paramsOf } from "../../src/adapter-arguments.js";
+import type { AdapterOptions } from "../../src/adapter.js";
+import { Haltgate, RunStopped, type Session } from "../../src/index.js";
 import { type Cluster, GUARD, SHORT_TTL_GUARD } from "./cluster.js";
 import { type Driver, type Feature, type Scenario, shortName } from "./driver.js";
 import { type Json, Recorder } from "./recorder.js";

@@ -1,7 +1,8 @@
 """A conformance suite for framework adapters.
 
-Run it with `python -m haltgate.testing.conformance ADAPTER`. The suite runs agents in the real
-framework with a scripted model, and checks which tools actually executed.
+Run it with `python -m conformance ADAPTER` in `sdk/python/tests`. The suite runs agents in the real
+framework with a scripted model, and checks which tools actually executed. The modules `check_*` are
+separate programs that use the suite's drivers.
 
 Each module in this package that is named after an adapter is a driver, which runs a `Scenario` in
 that framework. A driver defines these names:

@@ -7,8 +7,8 @@
 
 import { once } from "node:events";
 
-import { current } from "../local/current.js";
-import type { Run } from "../local/run.js";
+import { current } from "../../src/local/current.js";
+import type { Run } from "../../src/local/run.js";
 import { EDIT_NOTE } from "./cluster.js";
 import { FAILING_AMOUNT, SLOW_AMOUNT } from "./driver.js";
 import { traceStatements } from "./fault-injection.js";
