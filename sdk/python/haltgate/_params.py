@@ -5,7 +5,8 @@ differently must have different JSON. Rules also read that JSON, so each value m
 that the author of a rule expects: a `Decimal` is a number, a date is a string, and a pydantic model
 is an object. `encode_params` meets both needs. It gives every value its usual form, and it records
 what that form omits, such as the class of a model, in the additional parameter `__types__`.
-Arguments that are already plain JSON are unchanged.
+Arguments that are already plain JSON are unchanged. Type tags inside the values would break rules
+that compare or iterate over them.
 
 Models are read field by field, and never through their serializers, because a serializer can mask,
 omit or rewrite a value that the tool receives.

@@ -10,6 +10,10 @@ tool therefore runs at most once for each call ID, even across threads, processe
 Methods that need a response from the cluster return `Steps`, which each client executes with its
 own kind of I/O (see `haltgate._transport.client_logic`). Yielding a number from such a method
 sleeps for that many seconds.
+
+If a verdict is lost, the report that the call did not start is final. It is therefore delayed for a
+call ID that the application chose, so that a retry can withdraw it and keep its token and its
+approval. A report that may have been sent is never withdrawn, so no tool runs without a hold.
 """
 
 from __future__ import annotations

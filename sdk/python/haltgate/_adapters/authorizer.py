@@ -4,6 +4,9 @@ An adapter connects an agent framework to Haltgate. It names the tool with `tool
 the model's arguments with `Arguments`, and passes both to `Authorizer`. If the call is allowed, it
 receives an `Execution`, runs the tool once with exactly the execution's values, and reports the
 outcome.
+
+The approval of a paused call is never written to a framework's checkpoint, which can be copied and
+resumed many times.
 """
 
 from __future__ import annotations

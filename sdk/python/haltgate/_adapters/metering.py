@@ -12,6 +12,10 @@ run, because the proxy counts it.
 If the meter's hold is too small, the HTTP layer replaces the call, and both count toward limits on
 calls. The session's later holds for that model therefore cover a request like the one that the
 layer saw (see `_ExpectedRequest`).
+
+Model hooks often surround retries and fallbacks, so an adapter meters at the innermost point that
+its framework offers. It raises a stop as an exception that the framework does not retry, because a
+tool result would need another model call.
 """
 
 from __future__ import annotations

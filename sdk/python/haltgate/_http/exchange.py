@@ -2,6 +2,10 @@
 
 The module of each library describes its request as an `Outgoing`, and passes it to `send` or
 `send_async`. These decide whether it is a model request, obtain the hold, and report the usage.
+
+An unknown path is refused, so a new API cannot spend money unnoticed. A denial does not derive from
+the error class of the provider's SDK, because an application that retries those errors would catch
+`RunStopped` too.
 """
 
 from __future__ import annotations

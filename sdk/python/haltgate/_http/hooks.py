@@ -2,6 +2,9 @@
 
 This module wraps the method through which each HTTP library sends its requests. It never imports a
 library, because that is slow. An import hook wraps the methods of one that is imported later.
+
+Metering in the HTTP libraries covers every framework. Some providers' SDKs are wrapped too, but
+only so that they do not retry and hide a denial.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Stores the guard file, `limits` and `max_repeats` of `init` as guards on the private node.
 
 The limits of a run can only tighten. In local mode the program is also the operator, so it may set
-prices and loosen the defaults. The `haltgate` executable validates everything.
+prices and loosen the defaults. The `haltgate` executable validates everything. Numeric limits are
+also registered for the run, whose counters continue in its next session.
 """
 
 from __future__ import annotations

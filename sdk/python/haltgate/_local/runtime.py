@@ -3,6 +3,9 @@
 `init` connects the process to a cluster or to a private node, and opens the default session.
 Guarded functions, model clients and adapters look up their session at the time of each call, so
 they can be created before `init` and can serve many runs.
+
+A spawned worker receives its session through the pipe of `multiprocessing`, because every tool's
+subprocess would see credentials in the environment.
 """
 
 from __future__ import annotations

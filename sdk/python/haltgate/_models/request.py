@@ -1,8 +1,9 @@
 """Reads what a request to a model can cost, and lowers its limits to what its hold covers.
 
 This module performs no I/O. `crates/model-api` is the reference, and explains the rules and the
-numbers. The cases in `tests/data/model-calls` keep the two equal. The proxy also rejects spellings
-with which a caller could deceive it, which a program has no need to do to its own SDK.
+numbers. Sharing its code would need a native extension. The cases in `tests/data/model-calls` keep
+the two equal. The proxy also rejects spellings with which a caller could deceive it, which a
+program has no need to do to its own SDK.
 """
 
 from __future__ import annotations

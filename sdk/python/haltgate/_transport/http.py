@@ -3,7 +3,10 @@
 `HttpProtocol` encodes requests and parses responses without performing I/O, so the synchronous and
 asyncio clients can share it. `Connection` is the synchronous socket implementation.
 
-`docs/internals/architecture.md` explains why the client uses `h11` directly instead of `httpx`.
+The client uses `h11` directly, because `httpx` has no deadline for a whole request, so a slow
+response could deliver an ALLOW that is older than a halt. `httpx` also uses more CPU time, and
+cannot check the SPIFFE ID before it sends the API key, fail over among a host's addresses, or
+reconnect after a fork or a certificate renewal.
 """
 
 from __future__ import annotations
