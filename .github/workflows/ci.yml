@@ -19,7 +19,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1-bookworm
+      image: rust:1.95-bookworm
       # The tests trace processes, and they need an init process that reaps orphans.
       options: --init --privileged
     env:

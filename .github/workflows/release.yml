@@ -41,7 +41,7 @@ jobs:
     timeout-minutes: 180
     container:
       # Buildah needs the privileges.
-      image: rust:1-bookworm
+      image: rust:1.95-bookworm
       options: --init --privileged
     env:
       STORAGE_DRIVER: vfs
@@ -84,7 +84,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: rustup update stable && rustup default stable
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - run: cargo build --locked --release --package haltgate
       - run: target/release/haltgate demo
       - name: Build the archive
