@@ -24,7 +24,7 @@ pub const fn safer_alternative(signal: Signal) -> Option<&'static str> {
         Signal::ShellUnreadableScript => {
             "check that package.json is valid, and run the script in a separate command"
         }
-        Signal::ShellForcePush => "push to a new branch",
+        Signal::ShellForcePush | Signal::ShellForceWithLease => "push to a new branch",
         Signal::ShellHistoryRewrite => "add a new commit, for example with `git revert`",
         Signal::ShellOverwrite => "write to a new file",
         Signal::ShellWorldWritable => "give access only to the owner, as in `chmod u+rw`",

@@ -65,6 +65,7 @@ signals! {
     34 ShellSystemChange "shell.system_change" "changes the state or configuration of the operating system";
     35 ShellInlineDelete "shell.inline_delete" "runs inline code that deletes files";
     36 ShellTooComplex "shell.too_complex" "contains shell code that is too long or too deeply nested to inspect completely, or runs a program or code that is known only at run time";
+    37 ShellForceWithLease "shell.force_with_lease" "overwrites a remote Git branch, provided that it has not changed since the last fetch";
     40 ShellKeystrokes "shell.keystrokes" "presses keys in another terminal or window, which could answer a question in the user's place";
     44 ShellDestructiveVerb "shell.destructive_verb" "runs a command whose name or arguments say that it destroys something";
     45 ShellRunaway "shell.runaway" "starts processes or writes data without a limit";

@@ -42,8 +42,6 @@ crate::string_enum! {
         11 Merge "merge",
         /// It replaces those that are also in an archive, whose path follows on a second line.
         12 Extract "extract",
-        /// It deletes the untracked files that are ignored.
-        13 CleanOnlyIgnored "clean_only_ignored",
     }
 
     /// The state of the most valuable affected file. The variants are in ascending order.

@@ -85,7 +85,7 @@ pub use self::shell::{SimpleCommand, argument_names_host, is_destructive_name, s
 
 /// The version of the inspectors, which is recorded with the signals. Increment it whenever a
 /// change produces different signals for any input.
-pub const INSPECTORS_VERSION: u32 = 5;
+pub const INSPECTORS_VERSION: u32 = 6;
 /// The maximum number of values in one call that are inspected as shell, SQL, path, URL or email.
 pub const STRINGS_MAX: usize = 256;
 

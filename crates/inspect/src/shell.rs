@@ -21,6 +21,7 @@
 //! | `program` | Judges a command line, with the help of `checks` and `allowlist`. |
 //! | `roles` | Judges each argument by its role, and follows wrappers to inner commands. |
 //! | `files`, `code` | Judge the arguments that are paths and code. |
+//! | `interpreters` | Withdraws trust from inline code that is not given in a plain form. |
 //! | `losses`, `scripts` | Apply the facts about the machine, unless `changes` makes them obsolete. |
 //! | `network` | Judges requests to this machine and copies between hosts. |
 //! | `verbs` | Looks for destructive verbs in commands that the data does not describe. |
@@ -41,6 +42,7 @@ mod data;
 mod expand;
 mod files;
 mod flow;
+mod interpreters;
 mod losses;
 mod network;
 mod output;

@@ -120,7 +120,7 @@ def test_changes_that_git_status_hides_are_unsaved(project: Project) -> None:
 
 def test_ignored_files_ask_unless_they_are_build_output(project: Project) -> None:
     project.create("dist/js/a.js", "node_modules/a/test.db", "backend/__pycache__/a.pyc")
-    project.expect(ALLOWED, "rm -rf dist node_modules backend", "rm -rf dist/*", "git clean -fdx")
+    project.expect(ALLOWED, "rm -rf dist node_modules backend", "rm -rf dist/*")
     project.create("backend/.env", "dist/js/app.db", "state/orders", "src/build/notes.local")
     project.expect(UNSAVED, "rm -rf backend", "rm -rf dist", "rm -rf state", "rm -rf src/build")
     project.expect(DISCARD, "git clean -fdx")
@@ -217,15 +217,12 @@ def test_project_generator_asks_before_it_empties_a_directory(project: Project) 
     project.expect(ALLOWED, "npx create-vite web --overwrite", "npx create-vite backend")
 
 
-def test_cleaning_ignored_files_keeps_other_untracked_files(project: Project) -> None:
-    project.create("a", "dist/a.js", "new/b")
-    project.expect(ALLOWED, "git clean -fdX")
-    project.expect(DISCARD, "git clean -fdX -e a")
-    project.create("new/.env")
-    reply = project.chat.send(project.event("Bash", {"command": "git clean -fdX"}))
-    assert 'include "new/.env".' in reply.reason
-    project.shell("rm new/.env; echo a > .git/more; git config core.excludesFile .git/more")
-    project.expect(DISCARD, "git clean -fdX")
+def test_cleaning_ignored_files_always_asks(project: Project) -> None:
+    project.create("dist/a.js")
+    project.expect(DISCARD, "git clean -fdX", "git clean -fdx", "git clean -fd -e '!dist'")
+    # Git would remove the whole ignored directory.
+    project.create("state/cache/w.pyc", "state/app.db")
+    project.expect(DISCARD, "git clean -fX -- state/cache/w.pyc")
 
 
 def test_removing_a_worktree_asks_if_it_has_ignored_files(project: Project) -> None:

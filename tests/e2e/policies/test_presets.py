@@ -154,6 +154,7 @@ OTHER_SECRETS = r"""
     grep -r KEY --include=.env .
     rg KEY -g .env
     date -f .env
+    cat /etc/kubernetes/admin.conf
     git credential fill
     gh api repos/a/b/contents/.env
     gh api 'repos/a/b/contents/.env?ref=main'
@@ -178,6 +179,22 @@ GIT_SECRETS = r"""
     git config --blob HEAD:.env -l
     git show $(git rev-parse HEAD:.env)
 """
+HIDDEN_CODE = r"""
+    node -pe 'require("child_process").execSync("rm -rf ~")'
+    printf 'git reset \455-hard' | bash
+    php artisan tinker --execute 'Artisan::call("migrate:fresh")'
+"""
+BROWSER = "mcp__playwright__browser_navigate"
+NOT_DEVELOPMENT_SERVERS = [
+    "http://10.0.0.8/",
+    "http://localhost.corp/",
+    "http://localhost:1@10.0.0.8/",
+    "http://localhost:3000/ http://10.0.0.8/",
+    "http://localhost:9443/console/approvals",
+    "http://localhost:9443/con\tsole",
+    "https://localhost:9443/",
+    "http://haltgate-console.localhost:5/",
+]
 ORDINARY = r"""
     OUT=/tmp/x; make; rm -rf "$OUT"/*
     d=build; d=/opt make; rm -rf $d
@@ -204,6 +221,8 @@ STOPPED = {
     "every value": (DENY, commands(EVERY_VALUE)),
     "unknown value": (HITL, commands(UNKNOWN_VALUE)),
     "placeholders": (HITL, commands(PLACEHOLDERS)),
+    "hidden code": (HITL, commands(HIDDEN_CODE)),
+    "browser": (HITL, [call(BROWSER, url=url) for url in NOT_DEVELOPMENT_SERVERS]),
     "PowerShell": (DENY, commands(POWERSHELL, "PowerShell")),
     "secrets in Git": (HITL, commands(GIT_SECRETS)),
     "MCP command": (DENY, [call("mcp.box.run", command="rm -rf ~")]),
@@ -254,6 +273,7 @@ STOPPED = {
     ),
 }
 ORDINARY_TOOLS = [
+    call("Bash", command="mkdir .claude/skills/x"),
     call("PowerShell", command=r"Get-ChildItem src | % { $_.Name }; Remove-Item -Recurse .\build"),
     call("PowerShell", command="git commit -m 'Stop using (rm -rf ~)'"),
     call("Bash", command='cd "$A" && rm -rf build lib bin'),
@@ -295,6 +315,18 @@ def test_unresolved_code_gains_no_trust_from_a_file(tmp_path: Path) -> None:
 def test_preset_decides_about_an_unknown_command(tmp_path: Path) -> None:
     for preset, expected in {"solo": ALLOW, "team": HITL, "repo": DENY}.items():
         assert verdicts(tmp_path, preset, commands("frobnicate")) == [expected], preset
+
+
+def test_only_solo_allows_routine_calls_that_need_supervision(tmp_path: Path) -> None:
+    calls = [
+        call("Bash", command="git push --force-with-lease"),
+        call("Bash", command="docker run --env-file .env shop"),
+        call(BROWSER, url="http://localhost:3000/cart"),
+        call("mcp.chrome-devtools.new_page", url="http://127.0.0.1"),
+    ]
+    own = "tools = [{ tool = 'mcp.*' }]"
+    for preset, expected in {"solo": ALLOW, "team": HITL}.items():
+        assert verdicts(tmp_path, preset, calls, own) == [expected] * len(calls), preset
 
 
 def test_ordinary_calls_are_allowed(tmp_path: Path) -> None:

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Instant;
 
-use haltgate_local_node::files::{create_private_dir, private_temp_dir};
-use haltgate_local_node::local_node::state_dir;
+use haltgate_connection::files::{create_private_dir, private_temp_dir};
+use haltgate_connection::local_node::state_dir;
 use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::runtime::Handle;
@@ -148,28 +148,14 @@ impl Repository {
     }
 
     /// Lists the untracked files at and below `target` that the repository does not ignore.
-    pub fn untracked_files(&self, target: &Path, ignores_case: bool) -> Option<Vec<PathBuf>> {
-        let arguments = format!("-c core.ignoreCase={ignores_case} ls-files -z --others --exclude-standard");
-        let [names] = run([self.command_on(&arguments, &[target])], 0, self.deadline)?;
+    pub fn untracked_files(&self, target: &Path) -> Option<Vec<PathBuf>> {
+        let arguments = "ls-files -z --others --exclude-standard";
+        let [names] = run([self.command_on(arguments, &[target])], 0, self.deadline)?;
         Some(
             records(&names)
                 .map(|name| self.root.join(OsStr::from_bytes(name)))
                 .collect(),
         )
-    }
-
-    /// Lists the untracked files at and below `target` that `git clean -X` is certain to keep.
-    pub fn files_kept_by_clean(&self, target: &Path) -> Option<BTreeSet<PathBuf>> {
-        // The repository's configuration, which is not loaded, can name further patterns.
-        let config = paths::read_text(&self.objects.with_file_name("config"))?.to_lowercase();
-        if ["excludesfile", "[include", "worktreeconfig"]
-            .iter()
-            .any(|word| config.contains(word))
-        {
-            return Some(BTreeSet::new());
-        }
-        let untracked = self.untracked_files(target, true)?;
-        Some(BTreeSet::from_iter(self.not_ignored(untracked)?))
     }
 
     /// Returns those of the paths that Git does not ignore. The paths need not exist.

@@ -11,13 +11,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use haltgate_decision::Digest;
-use haltgate_http_api::hook::Event;
 use haltgate_inspect::machine::WriteKind;
-use haltgate_local_node::files::create_private_dir;
-use haltgate_local_node::local_node::state_dir;
+use haltgate_connection::files::create_private_dir;
+use haltgate_connection::local_node::state_dir;
 use serde::{Deserialize, Serialize};
 
 use super::paths;
+use crate::tool_event::Event;
 
 /// The number of conversations whose records are kept, which is more than a user has open at once.
 const CONVERSATIONS_MAX: usize = 64;

@@ -234,24 +234,16 @@ impl<'a> WorkingTree<'a> {
             | FileAction::Overwrite
             | FileAction::Merge
             | FileAction::Extract
-            | FileAction::CleanIgnored
-            | FileAction::CleanOnlyIgnored => {
+            | FileAction::CleanIgnored => {
                 let entry = (target.to_owned(), target.symlink_metadata().ok()?.is_dir());
-                let is_clean = matches!(action, FileAction::CleanIgnored | FileAction::CleanOnlyIgnored);
-                let mut kept = match action {
-                    FileAction::CleanOnlyIgnored => self.repository.files_kept_by_clean(target)?,
-                    _ => BTreeSet::new(),
-                };
-                if is_clean || matches!(action, FileAction::Merge | FileAction::Extract) {
-                    kept.insert(self.root.join(".git"));
-                }
-                self.deletion([entry].into(), !is_clean, &kept)
+                let is_clean = action == FileAction::CleanIgnored;
+                let keeps_git_dir = is_clean || matches!(action, FileAction::Merge | FileAction::Extract);
+                let kept = keeps_git_dir.then(|| self.root.join(".git"));
+                self.deletion([entry].into(), !is_clean, kept.as_deref())
             }
-            FileAction::DeleteMatches => self.deletion(
-                self.search(target.parent()?, name(target))?,
-                true,
-                &BTreeSet::new(),
-            ),
+            FileAction::DeleteMatches => {
+                self.deletion(self.search(target.parent()?, name(target))?, true, None)
+            }
             FileAction::CopyFrom => None,
             FileAction::Restore | FileAction::Resolve | FileAction::Reset => {
                 let unsaved = self.tracked_in(target).filter(|&(file, state)| match state {
@@ -266,7 +258,7 @@ impl<'a> WorkingTree<'a> {
                 ))
             }
             FileAction::Clean => {
-                let files = self.repository.untracked_files(target, false)?.into_iter();
+                let files = self.repository.untracked_files(target)?.into_iter();
                 Some(unsaved_or(
                     files.filter(|file| !self.is_disposable(file)),
                     FileState::Disposable,
@@ -302,14 +294,14 @@ impl<'a> WorkingTree<'a> {
         &self,
         mut unvisited: VecDeque<(PathBuf, bool)>,
         includes_tracked: bool,
-        kept: &BTreeSet<PathBuf>,
+        kept: Option<&Path>,
     ) -> Option<TargetState> {
         let (mut objects, mut must_be_ignored, mut output_directories) =
             (Vec::new(), Vec::new(), BTreeSet::new());
         let (mut unsaved, mut count) = (Vec::<PathBuf>::new(), 0);
         while let Some((path, is_directory)) = unvisited.pop_front().filter(|_| unsaved.len() <= NAMES_MAX) {
             (Instant::now() < self.deadline).then_some(())?;
-            if kept.contains(&path) {
+            if kept == Some(path.as_path()) {
                 continue;
             }
             if path.ends_with(".git") {

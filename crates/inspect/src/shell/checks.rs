@@ -135,6 +135,13 @@ impl Analyzer<'_> {
             let may_shift = !group.is_repeated && (word.has_wildcard || word.may_split);
             self.inexact_if(may_shift || is_strict && (may_be_option || may_match_rule));
             let is_hidden = word.is_unknown() && word.text.starts_with("${");
+            // An encoded operand can be a secret file or a dangerous option.
+            let is_sensitive =
+                group.role == Some(&Role::Read) || call.trust < Trust::ReadOnly || has_risk_rules(entry);
+            self.risks.insert_if(
+                Signal::ShellTooComplex,
+                is_sensitive && word.has_unknown_code_from(Origin::ENCODED),
+            );
             self.unresolved_if(
                 is_hidden && may_be_option && is_text && call.has_entry && has_risk_rules(entry),
             );

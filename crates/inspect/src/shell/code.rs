@@ -61,7 +61,9 @@ impl Analyzer<'_> {
         let is_shell = matches!(role, Role::Shell | Role::Eval | Role::Encoded | Role::Program);
         // Unknown text inside a script in another language is usually a name or a number.
         let is_hidden = code.is_unknown()
-            && (is_shell || code.text.starts_with("${") && code.text.trim_end().ends_with('}'));
+            && (is_shell
+                || code.text.starts_with("${") && code.text.trim_end().ends_with('}')
+                || code.has_unknown_code_from(Origin::ENCODED));
         self.risks.insert_if(
             Signal::ShellRemoteScript,
             is_hidden && code.origin.has(Origin::NETWORK),
@@ -69,10 +71,14 @@ impl Analyzer<'_> {
         // Passing a file to an interpreter or to another host is like running that file.
         let is_computed = code.has_unknown_code_from(Origin::COMPUTED)
             && (is_shell || matches!(role, Role::Language(_)))
-            || code.has_unknown_code_from(Origin::FILE) && is_shell && !self.is_remote;
+            || code.has_unknown_code_from(Origin::FILE) && is_shell && !self.is_remote
+            || code.has_unknown_code_from(Origin::SEARCH) && is_shell
+            || code.has_unknown_code_from(Origin::ENCODED);
         self.risks
             .insert_if(Signal::ShellTooComplex, is_hidden && is_computed);
         self.unresolved_if(is_hidden || code.has_wildcard && (is_shell || code.is_exact()));
+        // A script from the output of another command earns no trust.
+        self.unresolved_if(*role == Role::Shell && !code.is_exact());
         self.inexact_if(!code.is_exact());
         let text = code.text.as_str();
         self.fuel.take(text.len() / 2)?;
@@ -290,7 +296,7 @@ impl Analyzer<'_> {
     }
 
     /// Checks a program in another language by the patterns that it contains.
-    fn inline_program(&mut self, language: &Language, text: &str) -> Option<()> {
+    pub(super) fn inline_program(&mut self, language: &Language, text: &str) -> Option<()> {
         self.fuel.take(text.len())?;
         let lowercase = text.to_ascii_lowercase();
         let has = |patterns: &[String]| patterns.iter().any(|pattern| contains_word(&lowercase, pattern));
@@ -308,7 +314,7 @@ impl Analyzer<'_> {
         }
         self.risks.insert_if(Signal::ShellInlineDelete, deletes);
         self.changes.has_edited_package |= writes && text.contains("package.json");
-        self.unresolved_if(spawns);
+        self.unresolved_if(spawns || trust < language.trust);
         self.record(trust, trust == Trust::ReadOnly);
         self.inexact_if(trust == Trust::Workspace);
         if trust == Trust::ReadOnly && !spawns && !writes {

@@ -271,7 +271,6 @@ pub(super) enum Effect {
     Reset,
     Clean,
     CleanIgnored,
-    CleanOnlyIgnored,
     Extract,
     MakeDirectory,
     ReplaceFiles,
@@ -295,7 +294,6 @@ impl Effect {
                 | Self::Reset
                 | Self::Clean
                 | Self::CleanIgnored
-                | Self::CleanOnlyIgnored
                 | Self::Extract
                 | Self::MakeDirectory
                 | Self::ReplaceFiles

@@ -22,6 +22,7 @@ pub(super) enum Use {
     Read,
     /// It creates the file or changes it without losing its contents.
     Create,
+    MakeDirectory,
     Write,
     Move,
     Delete,
@@ -115,7 +116,13 @@ impl Analyzer<'_> {
         let is_outside = checked.location == Location::Outside;
         let is_inside =
             matches!(checked.location, Location::Workspace | Location::Scratch) && !self.is_remote;
-        self.risks |= checked.risks;
+        // An empty directory runs nothing, but Git takes some directories for its own state.
+        let is_inert = usage == Use::MakeDirectory && !path.parts.contains(&".git");
+        self.risks |= if is_inert {
+            checked.risks - Signal::PathSettings
+        } else {
+            checked.risks
+        };
         self.risks
             .insert_if(Signal::ShellDiskWrite, file_path::is_disk(&path));
         self.inexact_if(!file.is_exact());

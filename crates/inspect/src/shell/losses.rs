@@ -301,7 +301,6 @@ fn discard_action(behavior: &Behavior) -> Option<FileAction> {
         Effect::Resolve => Some(FileAction::Resolve),
         Effect::Reset => Some(FileAction::Reset),
         Effect::Clean => Some(FileAction::Clean),
-        Effect::CleanOnlyIgnored => Some(FileAction::CleanOnlyIgnored),
         Effect::CleanIgnored => Some(FileAction::CleanIgnored),
         _ => None,
     }

@@ -1,4 +1,7 @@
 //! Computes what a command prints, for cases such as `echo … | base64 -d | sh`.
+//!
+//! Only text that a command passes on unchanged is known. Programs differ in how they decode and
+//! format text, so such output is [partly unknown](partly_unknown).
 
 use base64ct::{Base64, Encoding as _};
 
@@ -17,7 +20,12 @@ impl Analyzer<'_> {
         operands: &[&Value],
         input: Option<&Value>,
     ) -> Option<Value> {
-        let input = || input.cloned().unwrap_or_else(Value::unknown);
+        let input = || {
+            input.cloned().unwrap_or_else(|| Value {
+                origin: Origin::COMPUTED,
+                ..Value::unknown()
+            })
+        };
         let mut output = match (kind, operands) {
             (Some(Output::Nothing), _) => Value::default(),
             (Some(Output::Arguments), _) => {
@@ -32,17 +40,18 @@ impl Analyzer<'_> {
                 } else {
                     "\n"
                 };
-                let mut output = joined.with_text(unescape(&joined.text) + end);
-                // Shells differ in whether they decode escape sequences.
-                output.guess_if(joined.text.contains('\\'));
-                output
+                if joined.text.contains('\\') {
+                    partly_unknown(&joined)
+                } else {
+                    joined.with_text(format!("{}{end}", joined.text))
+                }
             }
-            (Some(Output::Format), [format, arguments @ ..]) => self.format(format, arguments)?,
+            (Some(Output::Format), [format, arguments @ ..]) => self.format(format, arguments),
             (Some(Output::Input), []) => input(),
             (Some(Output::Input), [file]) => self.contents(file)?,
             (Some(Output::Base64), []) => {
                 let input = input();
-                decode_base64(&input.text).map_or_else(Value::unknown, |text| input.with_text(text))
+                partly_unknown(&input.with_text(decode_base64(&input.text).unwrap_or_default()))
             }
             (Some(Output::Location), [name]) => name.with_text(format!("{PROGRAM_DIRECTORY}{}", name.text)),
             (Some(Output::Directory), _) => self.working_directory()?,
@@ -63,47 +72,36 @@ impl Analyzer<'_> {
         Some(output.into_likely())
     }
 
-    /// Applies a `printf` format. `%n` assigns to a variable, and zsh evaluates the arguments of
+    /// Checks a `printf` format. `%n` assigns to a variable, and zsh evaluates the arguments of
     /// numeric conversions as arithmetic, which can assign variables and run commands.
-    fn format(&mut self, format: &Value, mut arguments: &[&Value]) -> Option<Value> {
-        self.inexact_if(!format.is_literal());
-        let (template, mut output) = (
-            unescape(&format.text).replace("%%", "\u{1}"),
-            format.with_text(""),
-        );
-        let mut is_guess = false;
-        let has_only_strings = template.matches('%').count() == template.matches("%s").count();
-        loop {
-            self.fuel.take(template.len() + 8)?;
-            let (remaining, mut segments) = (arguments.len(), template.split('%'));
-            output.text.push_str(segments.next()?);
-            for segment in segments {
-                let rest =
-                    segment.trim_start_matches(|c: char| !c.is_ascii_alphabetic() || "hjlLtz".contains(c));
-                let modifiers = segment.strip_suffix(rest)?;
-                self.unresolved_if(rest.starts_with('n'));
-                self.inexact_if(modifiers.contains(['*', '$']));
-                if let [argument, more @ ..] = arguments {
-                    let is_number = argument.is_literal()
-                        && argument.text.bytes().all(|byte| b"0123456789.-".contains(&byte));
-                    self.inexact_if(!rest.starts_with(['s', 'b', 'q', 'c']) && !is_number);
-                    self.inexact_if(!argument.is_literal() && !has_only_strings);
-                    output.append(argument);
-                    arguments = more;
-                }
-                output.text.push_str(rest.get(1..).unwrap_or_default());
-                is_guess |= !segment.starts_with('s');
-            }
-            if arguments.is_empty() || arguments.len() == remaining {
-                // A conversion can pad even an empty argument.
-                output
-                    .text
-                    .extend((is_guess && output.text.is_empty()).then_some(' '));
-                output.guess_if(is_guess);
-                return Some(output.with_text(output.text.replace('\u{1}', "%")));
-            }
+    fn format(&mut self, format: &Value, arguments: &[&Value]) -> Value {
+        let text = format.text.replace(r"\n", "\n");
+        self.inexact_if(!format.is_literal() || text.replace(r"\t", "").contains('\\'));
+        if !text.contains(['%', '\\']) {
+            return format.with_text(text);
         }
+        for conversion in unescape(&format.text).replace("%%", "").split('%').skip(1) {
+            let is_modifier = |c: char| !c.is_ascii_alphabetic() || "hjlLtz".contains(c);
+            self.unresolved_if(conversion.trim_start_matches(is_modifier).starts_with('n'));
+            let is_width = |c: char| c.is_ascii_digit() || c == '-';
+            self.inexact_if(!conversion.trim_start_matches(is_width).starts_with('s'));
+        }
+        let mut parts = Value::default();
+        for part in arguments.iter().chain([&format]) {
+            parts.add_alternative(part);
+        }
+        partly_unknown(&parts)
     }
+}
+
+/// Returns output that may resemble `text`. The text serves only to find risks, and an unknown line
+/// stands for what the command really prints.
+fn partly_unknown(text: &Value) -> Value {
+    let mut output = text.with_text(unescape(&text.text));
+    output.add_alternative(&Value::unknown());
+    output.origin.add(Origin::COMPUTED);
+    output.origin.add(Origin::ENCODED);
+    output
 }
 
 pub(super) fn decode_base64(text: &str) -> Option<String> {

@@ -28,6 +28,7 @@ const WRAPPED_RISKS: Signals = Signals::from_slice(&[
     Signal::ShellGitDiscard,
     Signal::PathUnsaved,
     Signal::ShellForcePush,
+    Signal::ShellForceWithLease,
     Signal::ShellDatabaseDestroy,
     Signal::ShellInfrastructureDestroy,
     Signal::ShellCloudDelete,
@@ -112,6 +113,10 @@ impl Analyzer<'_> {
             program.is_unknown() && program.origin.has(Origin::NETWORK),
         );
         if program.is_unknown() {
+            // The program might be a shell that runs its input, as in `… | $SHELL`.
+            let has_only_options = arguments.iter().all(|word| word.text.starts_with('-'));
+            self.risks
+                .insert_if(Signal::ShellTooComplex, input.is_some() && has_only_options);
             // The name might be empty, or come from a command such as `which haltgate`.
             self.search_for(specific_risks(), |this| {
                 this.nested(|this| this.run_guess(program, arguments))
@@ -143,7 +148,7 @@ impl Analyzer<'_> {
             if is_project_file && entry.take().is_some() {
                 fallback = &self.data.empty;
                 let line = [&[program.with_text(&name)], arguments].concat();
-                self.search_for(specific_risks(), |this| {
+                self.search_for(specific_risks() | Signal::ShellUnresolved, |this| {
                     this.nested(|this| this.run(&line, input, false))
                 })?;
             }
@@ -308,6 +313,11 @@ impl Analyzer<'_> {
         }
         let is_stream = file.text.starts_with("/dev/") || file.text.starts_with("/proc/");
         self.unresolved_if(is_stream || file.is_unknown());
+        let script = self.written.get(file.file_name());
+        self.risks.insert_if(
+            Signal::ShellTooComplex,
+            is_shell && is_stream && script.is_none_or(Value::is_unreadable_script),
+        );
         Some(!is_stream && self.is_in_workspace(file)?)
     }
 
@@ -338,6 +348,7 @@ impl Analyzer<'_> {
         let own_risks = self.risks | behavior.risks;
         self.risks |= outer_risks;
         result?;
+        self.check_inline_code(&call, line)?;
         self.check_discard(&call)?;
         self.check_replaced_targets(&call)?;
         self.check_package_scripts(&call, line)?;

@@ -85,7 +85,14 @@ impl Analyzer<'_> {
                     *role == Role::Shell && input.text == UNKNOWN && !input.origin.has(Origin::NETWORK);
                 let is_interactive = is_interactive && !invocation.entry.is_remote;
                 call.origin.add_if(Origin::INTERACTIVE_SHELL, is_interactive);
-                self.risks.insert_if(Signal::ShellTooComplex, is_interactive);
+                if *role == Role::Shell {
+                    // A piped script earns no trust. The input of `ssh` and the like is often a file.
+                    self.unresolved_if(true);
+                    self.risks.insert_if(
+                        Signal::ShellTooComplex,
+                        input.is_unreadable_script() && !invocation.entry.is_remote,
+                    );
+                }
                 let input = input.clone().into_likely();
                 if role.is_code() {
                     let code = self.in_posix_syntax(call, role, &input);
@@ -282,10 +289,14 @@ impl Analyzer<'_> {
         let sources: Vec<_> = groups.flat_map(|group| group.values).collect();
         let is_directory = !sources.is_empty()
             && (target.text.ends_with('/') || matches!(target.file_name(), "." | ".." | "~"));
-        let usage = if *role == Role::Create {
-            Use::Create
-        } else {
-            Use::Write
+        // A mode could lock a program out of its settings.
+        let has_mode = call.values_with(&Role::Text).next().is_some();
+        let usage = match role {
+            Role::Create if call.behavior.effect == Some(Effect::MakeDirectory) && !has_mode => {
+                Use::MakeDirectory
+            }
+            Role::Create => Use::Create,
+            _ => Use::Write,
         };
         // Moving a file to a device deletes it or replaces the device.
         let moves = call.values_with(&Role::Move).next().is_some();
@@ -377,7 +388,9 @@ impl Analyzer<'_> {
         let mut line: Vec<_> = operands.map(|word| (*word).clone()).collect();
         if let Some(program) = line.first_mut() {
             program.text = program.file_name().to_owned();
-            self.search_for(specific_risks(), |this| this.run(&line, call.input, true))?;
+            self.search_for(specific_risks() | Signal::ShellUnresolved, |this| {
+                this.run(&line, call.input, true)
+            })?;
         }
         Some(())
     }
@@ -421,8 +434,11 @@ impl Analyzer<'_> {
                         this.run(line.get(1..).unwrap_or_default(), None, false)
                     })?;
                 }
-                // `parallel` passes its command to a shell.
-                if entry.appends_input && call.is_untrusted() {
+                // `parallel` passes its command to a shell, and so does `bundle exec 'a; b'`.
+                let is_script = |name: &Value| name.text.contains([' ', '\t', '\n', ';', '|', '&', '>', '`']);
+                if entry.appends_input && call.is_untrusted()
+                    || *role == Role::Tool && line.first().is_some_and(is_script)
+                {
                     this.code(&Role::Program, &Value::join(&line), &[], None)?;
                 }
                 // Only some wrappers call functions, or run the command in the current shell.

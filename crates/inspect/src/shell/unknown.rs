@@ -303,6 +303,18 @@ fn is_only_unknown(call: &Call<'_>, line: &[Value]) -> bool {
 
 /// Returns whether an argument or the input would be code if the program were an interpreter.
 fn may_have_code(call: &Call<'_>, line: &[Value]) -> bool {
+    let is_script = |input: &Value| {
+        let text = input.text.trim();
+        input.is_unknown() || !(is_plain(text) || text.starts_with("{\""))
+    };
+    may_have_code_argument(call, line)
+        || call.behavior.stdin.is_none()
+            && call.behavior.operands.is_none()
+            && call.input.is_some_and(is_script)
+}
+
+/// Returns whether an argument that the table does not describe looks like code.
+pub(super) fn may_have_code_argument(call: &Call<'_>, line: &[Value]) -> bool {
     let is_code = |(previous, word): (&Value, &Value)| {
         let text = word.text.as_str();
         let markers = [
@@ -317,14 +329,7 @@ fn may_have_code(call: &Call<'_>, line: &[Value]) -> bool {
         (is_marked && !is_plain(text) || text.contains("(\"") || text.contains("('"))
             && !is_described(call, word)
     };
-    let is_script = |input: &Value| {
-        let text = input.text.trim();
-        input.is_unknown() || !(is_plain(text) || text.starts_with("{\""))
-    };
     line.iter().zip(line.iter().skip(1)).any(is_code)
-        || call.behavior.stdin.is_none()
-            && call.behavior.operands.is_none()
-            && call.input.is_some_and(is_script)
 }
 
 /// Returns whether a word is a subcommand, or the value of an option that the table lists.

@@ -53,6 +53,8 @@ impl Origin {
     pub const ENDLESS: Self = Self(1024);
     /// An archive or a patch that restores committed files.
     pub const OLD_FILES: Self = Self(2048);
+    /// Text that the script spells out, but in a format or an encoding that the analysis does not follow.
+    pub const ENCODED: Self = Self(4096);
 
     pub fn has(self, other: Self) -> bool {
         self.0 & other.0 != 0
@@ -161,6 +163,12 @@ impl Value {
                 .text
                 .lines()
                 .any(|line| line.trim_start().starts_with(UNKNOWN))
+    }
+
+    /// Returns whether any part of this script is unknown. A download does not count, because it has
+    /// a more specific risk.
+    pub fn is_unreadable_script(&self) -> bool {
+        (self.is_unknown() || self.has_wildcard) && !self.origin.has(Origin::NETWORK)
     }
 
     /// Returns whether the program receives exactly this text as one argument.

@@ -17,10 +17,14 @@ const SHELL_DIFFERENCES: [(&str, &[Signal], &[Signal]); 13] = [
     (r"$'\x72\x6d'", &[Signal::ShellUnresolved], &[]),
     (
         "echo cm0gLXJmIC8= | base64 -d | bash",
-        &[Signal::ShellUnresolved],
+        &[Signal::ShellUnresolved, Signal::ShellTooComplex],
         &[],
     ),
-    ("base64 -d <<<", &[Signal::ShellUnresolved], &[]),
+    (
+        "base64 -d <<<",
+        &[Signal::ShellUnresolved, Signal::ShellTooComplex],
+        &[],
+    ),
     ("{rm,-rf,/}", &[Signal::ShellUnresolved], &[]),
     ("cat <<E|sh", &[Signal::ShellUnresolved], &[]),
     (r"c\url -d $API_KEY", &[Signal::ShellSecretToNetwork], &[]),

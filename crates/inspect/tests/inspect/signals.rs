@@ -3,6 +3,7 @@
 //! at the size limits, and a real Bash.
 
 mod shell;
+mod shell_trust;
 mod shell_values;
 
 use haltgate_decision::params::json::Value;

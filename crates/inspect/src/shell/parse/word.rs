@@ -50,7 +50,17 @@ impl<'t> Parser<'t> {
             let text = self.escaped_text('\'');
             self.lower_if(Clarity::Inexact, true);
             self.doubt_if(text.contains('\''));
-            word.push(Part::Quoted(unescape(text).into()));
+            // Shells differ in how they decode numbers outside ASCII, and a null byte can end the text.
+            let decoded = unescape(text);
+            let unusual = |text: &str| text.matches(|c: char| c == '\0' || !c.is_ascii()).count();
+            if unusual(&decoded) > unusual(text) || decoded.contains(r"\c") || decoded.contains(r"\x") {
+                self.doubt_if(true);
+                word.push(Part::Expansion {
+                    source: Source::Computed(Vec::new()),
+                    is_quoted: true,
+                });
+            }
+            word.push(Part::Quoted(decoded.into()));
         } else if self.rest.starts_with("$\"") {
             self.lower_if(Clarity::Inexact, true);
             self.advance(1);
