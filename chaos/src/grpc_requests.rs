@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use haltgate_client::{Registration, nonce, request_id};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 use crate::cluster::Cluster;
 
@@ -26,6 +26,23 @@ pub async fn put_guard(cluster: &Cluster, scope: &str, config: sp::GuardConfig) 
         .call(&request, RPC_TIMEOUT)
         .await
         .expect("the guard should be stored");
+}
+
+/// Wraps a call for a `Multiplex` stream. Its number serves as the correlation ID.
+pub fn multiplexed(call: sp::PreExecRequest) -> sp::MultiplexRequest {
+    sp::MultiplexRequest {
+        correlation_id: call.call_number,
+        timeout_ms: 0,
+        request: Some(sp::multiplex_request::Request::PreExec(call)),
+    }
+}
+
+/// Returns whether a response on a `Multiplex` stream allows its call.
+pub fn is_allow(response: &sp::MultiplexResponse) -> bool {
+    matches!(
+        &response.result,
+        Some(sp::multiplex_response::Result::PreExec(verdict)) if verdict.verdict() == sp::Verdict::Allow
+    )
 }
 
 /// Engages a halt and returns the latency of the request. Each value of `round` halts a different
@@ -91,18 +108,14 @@ pub fn search_call(session: &str, number: u64) -> sp::PreExecRequest {
     }
 }
 
-/// Returns a request to store a guard of `acme` that is close to the message size limit. Its 54
-/// rules each list 64 values of 240 characters, which is about 0.85 MB in total.
+/// Returns a request to store a guard of `acme` that is close to the message size limit. Its 108
+/// rules each list 64 tools of 120 characters, which is about 0.85 MB in total.
 pub fn large_guard(number: usize) -> admin::GuardsPutRequest {
-    const RULES: usize = 54;
-    const CHOICES: usize = 64;
+    const RULES: usize = 108;
+    const TOOLS: usize = 64;
     let rule = |rule: usize| sp::Rule {
         id: format!("r-{rule}"),
-        when: vec![sp::Predicate {
-            path: vec!["to".to_owned()],
-            op: sp::PredicateOp::OneOf.into(),
-            values: (0..CHOICES).map(|choice| format!("\"{choice:0>240}\"")).collect(),
-        }],
+        tools: (0..TOOLS).map(|tool| format!("{tool:0>120}")).collect(),
         effect: sp::RuleEffect::Ask.into(),
         ..sp::Rule::default()
     };

@@ -15,10 +15,10 @@ use std::time::Duration;
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register};
 use haltgate_client::{nonce, request_id};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 /// A test case: the expected reason, a guard, and a sequence of calls, each with a tool and
-/// parameters. The last call must receive the expected reason.
+/// parameters. The last call must receive the expected reason. Calls of `fail` report a failure.
 type Case = (&'static str, sp::GuardConfig, Vec<(&'static str, &'static str)>);
 
 fn tools(names: &[&str]) -> Option<sp::ToolList> {
@@ -32,11 +32,7 @@ fn rule(id: &str, effect: sp::RuleEffect) -> Vec<sp::Rule> {
     vec![sp::Rule {
         id: id.to_owned(),
         tools: vec!["pay".to_owned()],
-        when: vec![sp::Predicate {
-            path: vec!["amount".to_owned()],
-            op: sp::PredicateOp::GreaterThan.into(),
-            values: vec!["100".to_owned()],
-        }],
+        expr: "args.amount > 100".to_owned(),
         effect: effect.into(),
         ..sp::Rule::default()
     }]
@@ -147,21 +143,18 @@ fn cases() -> Vec<Case> {
         (
             "retry_storm",
             breakers(sp::Breakers {
-                storm_calls: Some(2),
-                storm_window: Some(2),
-                storm_ignores_progress: Some(true),
+                failure_excess_threshold: Some(2),
                 ..sp::Breakers::default()
             }),
-            vec![read_a, read_b],
+            vec![("fail", "{}"), ("fail", "{}"), read_a],
         ),
         (
             "loop_detected",
             breakers(sp::Breakers {
-                cycle_longest: Some(2),
-                cycle_rounds: Some(1),
+                loop_repeats: Some(3),
                 ..sp::Breakers::default()
             }),
-            vec![read_a, read_b, read_a],
+            vec![read_a, read_b, read_a, read_b, read_a],
         ),
         (
             "hitl_all_calls",
@@ -264,6 +257,16 @@ async fn guard_rules_return_documented_reasons() {
         // `node` is the call's position in the case, so successive calls go to different nodes.
         for (node, ((tool, params), number)) in calls.iter().zip(1..).enumerate() {
             response = pre_exec(&cluster, index + node, call(&session, number, tool, params)).await;
+            if *tool == "fail" {
+                let failure = sp::PostExecNotification {
+                    session_id: session.clone(),
+                    call_number: number,
+                    success: false,
+                    ..sp::PostExecNotification::default()
+                };
+                let client = cluster.client("agent").timeout(Duration::from_secs(10));
+                client.post_exec(failure).await.expect("the report should be accepted");
+            }
         }
         assert_eq!(response.reason, reason, "case {index}: {response:?}");
     }

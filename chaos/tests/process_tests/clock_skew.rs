@@ -10,7 +10,7 @@ use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register};
 use chaos::simulated_hosts::clock_and_fsync_control;
 use haltgate_client::{nonce, request_id};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 /// One hour in seconds.
 pub const HOUR: i64 = 3_600;
@@ -33,8 +33,7 @@ async fn ttls_expire_on_time_while_log_time_is_ahead() {
     let mut cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "5.00");
     restart(&mut cluster, HOUR);
-    // Engaging a halt writes a log entry, which moves log time forward. It needs no signature, so
-    // it works although the CLI's clock is an hour behind the nodes' clocks.
+    // Engaging a halt writes a log entry, which moves log time forward.
     cluster.cli_json("admin", &["kill", "engage", "org/globex", "--reason", "test"]);
     restart(&mut cluster, 0);
     let leader = cluster.wait_for_leader();
@@ -52,10 +51,11 @@ async fn ttls_expire_on_time_while_log_time_is_ahead() {
         ticket_ttl_seconds: Some(2),
         approval_ttl_seconds: Some(2),
         pause_scope: Some(sp::PauseScope::Call.into()),
-        tool_overrides: vec![sp::ToolOverride {
-            tool: "pay".to_owned(),
-            ask: true,
-            ..sp::ToolOverride::default()
+        rules: vec![sp::Rule {
+            id: "pay".to_owned(),
+            tools: vec!["pay".to_owned()],
+            effect: sp::RuleEffect::Ask.into(),
+            ..sp::Rule::default()
         }],
         ..sp::GuardConfig::default()
     };

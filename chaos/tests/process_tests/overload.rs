@@ -18,8 +18,8 @@ use chaos::background_load::percentiles;
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{engage, register, search_call};
 use haltgate_client::{Client, Registration, request_id};
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use crate::fsync::Strace;
 
@@ -222,7 +222,6 @@ async fn measure_latencies(
         if is_over() {
             break;
         }
-        // Vary the tool, because many unreported calls of one tool would trip the loop detector.
         let call = sp::PreExecRequest {
             tool_name: format!("tool-{}", number % 8),
             ..search_call(session, number)

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use haltgate_client::{Registration, nonce};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 const ROUNDS: u64 = 60;
 /// The timeout of each request. It is long because the machine may be busy.
@@ -80,11 +80,7 @@ fn denying_guard(round: u64) -> sp::GuardConfig {
     sp::GuardConfig {
         rules: vec![sp::Rule {
             id: format!("round-{round}"),
-            when: vec![sp::Predicate {
-                path: vec!["amount".to_owned()],
-                op: sp::PredicateOp::GreaterThan.into(),
-                values: vec!["0".to_owned()],
-            }],
+            expr: "args.amount > 0".to_owned(),
             ..sp::Rule::default()
         }],
         ..sp::GuardConfig::default()

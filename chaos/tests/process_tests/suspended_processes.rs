@@ -15,8 +15,8 @@ use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{self, search_call};
 use haltgate_client::{Client, Registration};
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 /// Purges the log aggressively under full load while nodes lag. Entries that are waiting to be
 /// applied must not be purged (issue 2116), and a former leader must not crash because of its
@@ -179,40 +179,44 @@ async fn no_read_is_stale_while_leadership_moves() {
     }
 }
 
-/// Responses that stay unread for longer than the request deadline are revalidated before they are
-/// sent. None of them is lost.
+/// Every request gets exactly one response, even if that stays unread beyond the request's deadline.
+/// A call that was shed or can no longer be revalidated gets an error that the client can retry.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_stream_reader_receives_every_response() {
     const CALLS: u64 = 2_000;
-    let cluster = Cluster::launch(3, "[limits]\ndeadline_ms = 1000\n");
+    let cluster = Cluster::launch(3, "[limits]\nin_flight = 8192\ndeadline_ms = 1000\n");
     cluster.set_budget("org/acme", "1000.00");
     let follower = (cluster.wait_for_leader() + 1) % 3;
     let session = grpc_requests::register(&cluster, follower, "agent", "bot-1", None).await;
-    // Vary the tool, because many unreported calls of one tool would trip the loop detector.
     let requests = (1..=CALLS).map(move |number| sp::PreExecRequest {
         tool_name: format!("read_{number}"),
         ..search_call(&session, number)
     });
     let channel = cluster.pool_on(follower, "agent").channel();
     let stream = ShackleDaemonClient::new(channel)
-        .pre_exec_stream(futures::stream::iter(requests))
+        .multiplex(futures::stream::iter(requests.map(grpc_requests::multiplexed)))
         .await;
     let mut responses = stream.expect("the stream should open").into_inner();
     cluster.wait_converged();
     // Stop reading for twice the request deadline.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    for number in 1..=CALLS {
+    let mut answered = Vec::new();
+    for _ in 0..CALLS {
         let response = responses
             .message()
             .await
             .expect("the stream should not fail")
             .expect("the stream should not end");
-        assert_eq!(
-            (response.call_number, response.verdict()),
-            (number, sp::Verdict::Allow),
-            "{response:?}"
-        );
+        match &response.result {
+            Some(sp::multiplex_response::Result::Error(error)) => {
+                assert_eq!(tonic::Code::from(error.grpc_code), tonic::Code::Unavailable, "{error:?}");
+            }
+            _ => assert!(grpc_requests::is_allow(&response), "{response:?}"),
+        }
+        answered.push(response.correlation_id);
     }
+    answered.sort_unstable();
+    assert_eq!(answered, Vec::from_iter(1..=CALLS));
 }
 
 async fn register(client: &Client) -> String {

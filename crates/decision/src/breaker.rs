@@ -6,8 +6,8 @@
 //!
 //! - [`session_limits`] has the timeout, the rate limit and the call count limits.
 //! - [`loops`] detects loops from tool calls and their results. It is enabled by default.
-//! - [`settings_and_detectors`] has the combined settings and the optional detectors for streaks,
-//!   retry storms, cycles and error rates.
+//! - [`settings_and_detectors`] has the combined settings and the optional detectors for streaks
+//!   and error rates.
 //!
 //! The state machine stores the detectors' state with each session, so all of that state is bounded
 //! in size. It passes their results to [`decide`](crate::decide()) as [`Facts`](crate::Facts).

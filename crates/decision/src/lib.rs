@@ -78,6 +78,7 @@ pub mod decide;
 pub mod denial_text;
 pub mod facts;
 pub mod halt_mode;
+pub mod identity;
 pub mod inspector_signal;
 pub mod machine_facts;
 pub mod mcp_names;
@@ -91,7 +92,7 @@ pub mod verdict;
 pub mod work_limit;
 
 pub use breaker::loops::Loops;
-pub use breaker::settings_and_detectors::{Breakers, Candidate, Number, Outcome, Outcomes, RecentCall};
+pub use breaker::settings_and_detectors::{Breakers, Candidate, Outcomes, RecentCall};
 pub use builtin_rule::{Rule, RuleSet};
 pub use decide::{Decision, decide};
 pub use facts::{

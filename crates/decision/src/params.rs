@@ -15,8 +15,7 @@ pub mod secret;
 
 use std::borrow::Cow;
 
-use crate::breaker::settings_and_detectors::{NUMBERS_MAX, Number};
-use crate::params::float::{canonical_float, sort_key};
+use crate::params::float::canonical_float;
 use crate::params::json::{JsonError, Value};
 use crate::value::digest::Digest;
 
@@ -54,30 +53,6 @@ pub fn inspect(params_json: &[u8]) -> Inspected<'_> {
             value: Some(value),
         },
         Err(_) => Inspected::default(),
-    }
-}
-
-impl Inspected<'_> {
-    /// Returns the first [`NUMBERS_MAX`] top-level numeric arguments, ordered by name. The retry
-    /// storm detector uses them to recognize progress, such as an increasing page number.
-    ///
-    /// The numbers are written to the Raft log, so those that the JSON Pointers in `secrets` select
-    /// are left out.
-    pub fn numbers(&self, secrets: &[String]) -> Vec<Number> {
-        let Some(Value::Object(fields)) = &self.value else {
-            return Vec::new();
-        };
-        let is_secret =
-            |name: &str| secrets.contains(&format!("/{}", name.replace('~', "~0").replace('/', "~1")));
-        fields
-            .iter()
-            .filter_map(|(name, field)| match field {
-                Value::Number(_) if is_secret(name) => None,
-                Value::Number(text) => sort_key(text).map(|value| Number::new(name, value)),
-                _ => None,
-            })
-            .take(NUMBERS_MAX)
-            .collect()
     }
 }
 

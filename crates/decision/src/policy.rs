@@ -15,8 +15,8 @@
 //!
 //! Evaluation has two phases, because arguments are never written to the Raft log:
 //!
-//! 1. The node that receives the call evaluates the *call conditions*: tools, tags, signals,
-//!    predicates and the expression. It puts the resulting [`Hits`] into the log entry.
+//! 1. The node that receives the call evaluates the *call conditions*: tools, signals and the
+//!    expression. It puts the resulting [`Hits`] into the log entry.
 //! 2. When the entry is applied, the state machine evaluates the *state conditions* (the `given`
 //!    key), which depend on the session's labels and the tool catalog.
 //!
@@ -26,22 +26,17 @@ pub mod amount;
 mod decimal;
 mod expr;
 mod input;
-mod predicate;
 mod prerequisite;
 mod rule_mask;
 mod state_condition;
 mod value;
 
-use std::collections::BTreeMap;
-
 pub use decimal::Decimal;
 pub use expr::{Expr, ExprError};
 pub use input::{CallContext, CallInput};
-pub use predicate::{CHOICES_MAX, PATH_MAX, Predicate, TEXT_MAX, Test};
 pub use prerequisite::{Prerequisite, Successes};
 pub use rule_mask::RuleMask;
 pub use state_condition::{LabelTest, ProposalMetrics, StateCondition};
-pub use value::Scalar;
 
 use crate::inspector_signal::{Signal, Signals};
 use crate::session_labels::Labels;
@@ -51,20 +46,18 @@ use crate::value::money::NanoUsd;
 use crate::value::wildcard_pattern::{MatchCost, Pattern, ToolPattern};
 use crate::work_limit::Fuel;
 
+/// The maximum length of a list in a guard. Guards are read for every call.
+pub const LIST_MAX: usize = 64;
 /// The maximum number of rules in a guard. [`Hits`] has one bit for each.
 pub const RULES_MAX: usize = 256;
-/// The maximum number of predicates in a rule.
-pub const PREDICATES_MAX: usize = 16;
 /// The maximum number of tool patterns in a rule.
 pub const TOOLS_MAX: usize = 64;
-/// The maximum number of tag tests in a rule.
-pub const TAGS_MAX: usize = 16;
 /// The maximum number of risk points that a rule can assign.
 pub const POINTS_MAX: u32 = 100;
 /// The maximum length of a rule's message, in bytes.
 pub const RULE_MESSAGE_MAX: usize = 512;
 
-/// Evaluates rules whose only conditions are tools, tags and predicates.
+/// Evaluates rules that need neither an inspection nor the state of the session.
 pub fn evaluate(rules: &[Rule], call: &CallInput<'_>) -> Matched {
     Hits::evaluate_call(
         rules,
@@ -282,43 +275,24 @@ crate::stored! {
         0 id: RuleId,
         /// The tool must match one of these patterns. An empty list matches every tool.
         1 tools: Vec<ToolPattern>,
-        /// The call's tags must pass all of these tests.
-        2 tags: Vec<TagTest>,
-        /// The arguments must satisfy all of these predicates.
-        ///
-        /// Evaluation stops at the first false predicate, so an `exists` test can protect a later
-        /// comparison. A predicate that cannot be evaluated denies the call with `policy:error`.
-        3 when: Vec<Predicate>,
         /// What happens to a matching call.
-        4 effect: Effect,
+        2 effect: Effect,
         /// The call must have a signal that matches one of these patterns.
-        5 signals: Option<Vec<Pattern>>,
+        3 signals: Option<Vec<Pattern>>,
         /// This expression must be true. It is evaluated only if all other call conditions are met.
-        6 expr: Option<Expr>,
+        4 expr: Option<Expr>,
         /// The conditions on the session's labels and the tool's catalog entries.
-        7 given: Option<StateCondition>,
+        5 given: Option<StateCondition>,
         /// The labels that a match adds to the session.
-        8 labels: Option<Vec<Keyword>>,
+        6 labels: Option<Vec<Keyword>>,
         /// Risk points. The sum over all matching rules can raise the call's level.
-        9 points: Option<u32>,
+        7 points: Option<u32>,
         /// The lowest risk level that a matching call has.
-        10 level: Option<u32>,
+        8 level: Option<u32>,
         /// The author's explanation for the model and the approver.
-        11 message: Option<String>,
+        9 message: Option<String>,
         /// If `Some(true)`, an unresolved inspection does not make the rule require approval.
-        12 ignore_unresolved: Option<bool>,
-    }
-
-    /// A condition on one of the call's tags. The caller supplies the tags, and they are not
-    /// verified.
-    pub struct TagTest {
-        /// The name of the tag.
-        0 key: String,
-        /// The pattern that the tag's value must match.
-        1 pattern: Pattern,
-        /// Whether a call without the tag also matches, so that omitting the tag does not bypass
-        /// the rule.
-        2 match_if_missing: bool,
+        10 ignore_unresolved: Option<bool>,
     }
 
     /// The effect of a matching rule.
@@ -344,8 +318,6 @@ impl Rule {
         Rule {
             id,
             tools: Vec::new(),
-            tags: Vec::new(),
-            when: Vec::new(),
             effect,
             signals: None,
             expr: None,
@@ -358,8 +330,8 @@ impl Rule {
         }
     }
 
-    /// Returns whether the rule uses only tools, tags and predicates, and has no result other than
-    /// a denial, an approval request or a cost.
+    /// Returns whether the rule tests only the tool, and has no result other than a denial,
+    /// an approval request or a cost.
     pub fn is_plain(&self) -> bool {
         self.effect != Effect::Note
             && self.signals.is_none()
@@ -392,7 +364,6 @@ impl Rule {
     fn applies_to_model_calls(&self) -> bool {
         self.expr.as_ref().is_some_and(Expr::is_about_model)
             && self.tools.is_empty()
-            && self.when.is_empty()
             && self.signals.is_none()
             && !self.given.as_ref().is_some_and(StateCondition::tests_tool)
     }
@@ -453,7 +424,7 @@ impl Rule {
         fuel: &mut Fuel,
     ) -> Option<bool> {
         fuel.take_for_condition(self.pattern_steps(call, context.signals))?;
-        if !self.applies_to(call.tool) || !self.tags.iter().all(|tag| tag.matches(call.tags)) {
+        if !self.applies_to(call.tool) {
             return Some(false);
         }
         if let Some(patterns) = &self.signals
@@ -465,30 +436,24 @@ impl Rule {
             let is_fully_scanned = call.params.is_some() && !context.is_partial;
             return (is_fully_scanned || patterns.iter().all(is_tool_signal)).then_some(false);
         }
-        for predicate in &self.when {
-            if !predicate.evaluate(call.params?, fuel)? {
-                return Some(false);
-            }
-        }
         self.expr
             .as_ref()
             .map_or(Some(true), |expr| expr.evaluate(call, context, fuel))
     }
 
-    /// Estimates the steps to match the rule's patterns for tools, tags and signals.
+    /// Estimates the steps to match the rule's patterns for tools and signals.
     fn pattern_steps(&self, call: &CallInput<'_>, signals: Signals) -> usize {
         let tools: MatchCost = self.tools.iter().map(ToolPattern::cost).sum();
         let tools = tools
             .times(call.tool.spelling_count())
             .steps(call.tool.as_str().len());
-        let tags = self.tags.iter().map(|tag| tag.pattern.cost().steps(TEXT_MAX));
         let signals = self.signals.iter().flat_map(|patterns| {
             let cost: MatchCost = patterns.iter().map(Pattern::cost).sum();
             signals
                 .iter()
                 .map(move |signal| cost.steps(signal.as_str().len()))
         });
-        tags.chain(signals).fold(tools, usize::saturating_add)
+        signals.fold(tools, usize::saturating_add)
     }
 
     /// Validates the rule.
@@ -509,16 +474,6 @@ impl Rule {
         }
         if self.tools.len() > TOOLS_MAX {
             return invalid("tools", "must have at most 64 patterns");
-        }
-        if self.tags.len() > TAGS_MAX {
-            return invalid("tags", "must have at most 16 tests");
-        }
-        let has_valid_key = |tag: &TagTest| (1..=TEXT_MAX).contains(&tag.key.len());
-        if !self.tags.iter().all(has_valid_key) {
-            return invalid("tags", "must have keys of 1 to 256 bytes");
-        }
-        if self.when.len() > PREDICATES_MAX {
-            return invalid("when", "must have at most 16 predicates");
         }
         if matches!(self.effect, Effect::Cost(cost) if cost <= NanoUsd::ZERO) {
             return invalid("effect", "must be a cost greater than zero");
@@ -553,21 +508,7 @@ impl Rule {
             let requirement = "does not match any signal; see docs/reference/signals.md for the signal names";
             return invalid(&format!("signals[{position}]"), requirement);
         }
-        for (position, predicate) in self.when.iter().enumerate() {
-            if let Err((field, requirement)) = predicate.check() {
-                return invalid(&format!("when[{position}].{field}"), requirement);
-            }
-        }
         Ok(())
-    }
-}
-
-impl TagTest {
-    fn matches(&self, tags: &BTreeMap<String, String>) -> bool {
-        match tags.get(&self.key) {
-            Some(value) => self.pattern.matches(value),
-            None => self.match_if_missing,
-        }
     }
 }
 
@@ -595,7 +536,7 @@ pub fn check_rules(rules: &[Rule]) -> Result<(), RuleListError> {
 pub struct RuleError {
     /// The ID of the rule.
     pub rule: RuleId,
-    /// The path of the field, such as `when[2].path`. Indexes start at 0.
+    /// The path of the field, such as `signals[2]`. Indexes start at 0.
     pub field: String,
     /// The requirement that the field violates, such as "must be at most 100".
     pub requirement: &'static str,

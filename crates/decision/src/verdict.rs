@@ -257,9 +257,8 @@ reasons! {
     31 MaxRepeatExceeded: "max_repeat_exceeded", MaxRepeatExceeded, Refused,
         "The same tool was called with the same arguments too many times in a row.";
     32 NameRepeatExceeded: "name_repeat_exceeded", MaxRepeatExceeded, Refused,
-        "This tool was called too many times in a row. Review the results and take a different step. The \
-         application that runs the tool must report the outcome of each call (PostExec). If this pattern \
-         continues, the session will be stopped.";
+        "This tool was called too many times in a row. Review the results and take a different step. If this \
+         pattern continues, the session will be stopped.";
     33 RetryStorm: "retry_storm", MaxRepeatExceeded, Refused,
         "Far more of the recent calls failed than succeeded. Read the errors and change your approach before \
          you try again, or report what is blocking you. If this pattern continues, the session will be stopped.";

@@ -14,7 +14,7 @@ pub const CALL_STEPS_MAX: usize = 200_000;
 /// It is enough to scan text in any language and long lists of URLs.
 pub const STEPS_PER_BYTE: usize = 8;
 
-/// How many times more steps the patterns and predicates of rules get than their expressions. They
+/// How many times more steps the patterns of rules get than their expressions. They
 /// have their own counter, so that an expensive expression does not make unrelated rules fail.
 const CONDITION_FACTOR: usize = 4;
 
@@ -51,7 +51,7 @@ impl Fuel {
         self.steps.map(drop)
     }
 
-    /// Consumes steps for a rule's patterns or predicates, in the same way as [`take`](Self::take).
+    /// Consumes steps for a rule's patterns, in the same way as [`take`](Self::take).
     #[must_use]
     pub(crate) fn take_for_condition(&mut self, steps: usize) -> Option<()> {
         self.condition_steps = self.condition_steps?.checked_sub(steps);

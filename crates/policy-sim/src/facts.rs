@@ -16,7 +16,7 @@ use haltgate_state_machine::replay::{
     window_exceeded,
 };
 use haltgate_state_machine::row::BudgetScope;
-use haltgate_wire::admin::policy_simulation::Undecidable;
+use haltgate_protocol::admin::policy_simulation::Undecidable;
 
 use crate::call::{PastCall, cost_rules};
 use crate::support::LOOP_DETECTORS;
@@ -175,7 +175,7 @@ fn enforced_balances(path: &GuardPath) -> impl Iterator<Item = bool> {
 /// Applies each changed limit on the number, rate or duration of calls to the session's counters.
 fn update_counters(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool) {
     let (paths, session, now) = (call.paths, &call.root.row, call.entry.timestamp);
-    let (path, tool) = (&paths.new, &call.command.tool);
+    let path = &paths.new;
     // A run with limits takes its counters from one session to the next.
     let is_known = call.root.has_counters && !(call.root.continues_run && path.run_limits().next().is_some());
     let if_known = |is_reached: bool| if is_known { is_reached } else { is_strict };
@@ -198,10 +198,10 @@ fn update_counters(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool) 
     }
     if !paths
         .old
-        .windows(tool, Mode::Enforce)
-        .eq(path.windows(tool, Mode::Enforce))
+        .windows(Mode::Enforce)
+        .eq(path.windows(Mode::Enforce))
     {
-        facts.window_exceeded = path.windows(tool, Mode::Enforce).next().is_some()
+        facts.window_exceeded = path.windows(Mode::Enforce).next().is_some()
             && if_known(window_exceeded(session, &call.command, path, Mode::Enforce, now));
     }
 }
@@ -213,7 +213,7 @@ fn update_detectors(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool)
         return;
     }
     let (old, new) = (call.paths.old.effective(), call.paths.new.effective());
-    facts.max_repeat = new.max_repeats_for(&call.command.tool);
+    facts.max_repeat = new.max_repeat_calls;
     facts.error_amplification = new.error_amplification || new.error_signals_in_params;
     let bound = detector_bound(call, is_strict);
     let counts_alike = call.paths.have_same(|path| {
@@ -238,8 +238,7 @@ fn update_detectors(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool)
     if !counts_alike || !LOOP_DETECTORS.iter().all(|setting| setting.is_equal(old, new)) {
         facts.name_repeat_exceeded = bound.name_repeat_exceeded;
         facts.loop_detected = bound.loop_detected;
-        // The storm detector also accepts a numeric argument as progress, which the history lacks.
-        facts.retry_storm = bound.retry_storm && (is_strict || new.breakers.storm.is_none());
+        facts.retry_storm = bound.retry_storm;
     }
 }
 

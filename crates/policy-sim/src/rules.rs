@@ -254,7 +254,7 @@ fn labels(call: &PastCall<'_>, used: &BTreeSet<Keyword>) -> [Labels; 2] {
 fn lacks_input(call: &PastCall<'_>, rule: &Rule, is_unevaluable: bool) -> bool {
     let lacks_params =
         call.params.is_none() && call.sent_params != Some(false) && call.command.model_call.is_none();
-    let reads_attributes = || !rule.tags.is_empty() || reads(rule, "tags") || reads_inspection(rule);
+    let reads_attributes = || reads(rule, "tags") || reads_inspection(rule);
     (lacks_params && is_unevaluable
         || (lacks_params || call.attributes.is_none()) && may_be_answered(call, rule)
         || call.attributes.is_none() && reads_attributes()
@@ -293,8 +293,6 @@ fn recorded_result(
         let unresolved = reads_inspection(rule)
             .then_some((rule.stops_calls() || rule.affects_level(), rule.ignore_unresolved));
         (
-            &rule.tags,
-            &rule.when,
             &rule.signals,
             &rule.expr,
             &rule.given,

@@ -43,7 +43,7 @@ fn supports_rule(rule: &Rule) -> bool {
     let mut variables = rule.expr.iter().flat_map(|expr| expr.variables());
     variables.all(|name| VARIABLES.contains(&name))
         && has_only!(rule, Rule::new(rule.id.clone(), rule.effect);
-            tools tags when signals expr given labels points level message ignore_unresolved)
+            tools signals expr given labels points level message ignore_unresolved)
         && rule.given.as_ref().is_none_or(|given| {
             has_only!(given, StateCondition::default(); labels sinks types blast_radius_at_least irreversible
                 evidence_below purpose_shorter_than alternatives_below not_succeeded)

@@ -1,4 +1,4 @@
-//! Runs the loop detectors on 300 short call sequences, and checks which detectors match at each
+//! Runs the loop detectors on 295 short call sequences, and checks which detectors match at each
 //! step and when the circuit breaker trips. The `notes` in `loop_detection.json` describe the
 //! format of the cases.
 //!
@@ -40,7 +40,7 @@ fn loop_detectors_match_the_table() {
             ));
         }
     }
-    assert!(cases.len() >= 300);
+    assert!(cases.len() >= 295);
     assert!(
         failures.is_empty(),
         "{} cases failed:\n{}",
@@ -49,13 +49,12 @@ fn loop_detectors_match_the_table() {
     );
 }
 
-/// The default guard differs from the table's `standard` settings in two values. It allows one more
-/// repeat, and does not count calls without a reported outcome.
+/// The default guard differs from the table's `standard` settings only by allowing one more repeat.
 #[test]
 fn default_guard_is_more_lenient_than_the_standard_settings() {
     let text = std::fs::read("tests/loop_detection.json").unwrap();
     let table = Value::parse(&text, 16).unwrap();
-    let changes = br#"{"max_repeat_calls": 4, "unreported_streak_threshold": 0}"#;
+    let changes = br#"{"max_repeat_calls": 4}"#;
     let expected = with_settings(standard(&table), &Value::parse(changes, 1).unwrap());
     assert_eq!(Guard::default(), expected);
 }
@@ -119,7 +118,6 @@ fn with_settings(mut guard: Guard, overrides: &Value<'_>) -> Guard {
             "max_repeats_same_result" => loops.max_repeats_same_result = limit(),
             "max_repeats_any_result" => loops.max_repeats_any_result = limit(),
             "max_polling_repeats" => loops.max_polling_repeats = limit(),
-            "unreported_streak_threshold" => loops.unreported_streak_threshold = limit(),
             "failure_excess_threshold" => loops.failure_excess_threshold = limit(),
             other => panic!("unknown setting: {other}"),
         }
@@ -178,7 +176,6 @@ fn run(guard: &Guard, steps: &str) -> String {
 fn short_name(reason: &Reason) -> &'static str {
     match reason {
         Reason::MaxRepeatExceeded => "repeat",
-        Reason::NameRepeatExceeded => "name",
         Reason::RetryStorm => "storm",
         Reason::LoopDetected => "loop",
         Reason::CircuitOpen => "open",

@@ -16,14 +16,20 @@ use haltgate_http_client::HttpProxy;
 use haltgate_logging::LogFormat;
 use haltgate_pipeline::evaluate::Protected;
 use haltgate_state_machine::Guard;
-use haltgate_store::{Location, Member};
-use haltgate_wire::ValidationError;
-use haltgate_wire::guard_config;
-use haltgate_wire::proto::shackle::v1::GuardConfig;
+use haltgate_store::Member;
+use haltgate_archive::Location;
+use haltgate_protocol::ValidationError;
+use haltgate_conversions::guard_config;
+use haltgate_protocol::proto::shackle::v1::GuardConfig;
 use serde::Deserialize;
+use haltgate_protocol::guard_config::file;
+use haltgate_conversions::guard_config::validate_file;
 
 use crate::config::env::Keys;
 use crate::config::issuer_connection::IssuerConnection;
+
+/// The longest deadline of a request, in milliseconds. It bounds how long a request holds resources.
+pub(crate) const DEADLINE_MAX_MS: u64 = 60_000;
 
 /// The settings of a node. Relative paths are resolved against the directory of the configuration
 /// file.
@@ -43,7 +49,7 @@ pub struct Config {
     /// The default guard of a new cluster. It is read only at bootstrap; afterward the replicated
     /// guard applies. The keys are those of a guard file, and the defaults are
     /// those of `haltgate_state_machine::Guard`.
-    #[serde(default, deserialize_with = "guard_config::file::deserialize")]
+    #[serde(default, deserialize_with = "file::deserialize")]
     pub guard: GuardConfig,
     /// Resource and rate limits.
     #[serde(default)]
@@ -208,19 +214,9 @@ section! { "cluster" ClusterSection
     /// bootstrap. It is off by default so that a missing budget is noticed on the first call rather
     /// than on the bill.
     allow_unbudgeted_organizations: bool = false;
-    /// Whether admin commands that loosen a restriction must be signed by their user. It is read
-    /// only at bootstrap. It is off by default because plain gRPC clients, single sign-on and Slack
-    /// cannot sign. If it is on, a compromised node cannot issue such commands in a user's name.
-    require_signed_commands: bool = false;
-    /// The users who cannot sign commands and for whom authentication by a node is sufficient. It
-    /// is read only at bootstrap.
-    signing_exempt: Vec<String> = Vec::new();
 }
 
 section! { "limits" LimitsSection
-    /// The maximum size of a message in bytes. The default is that of SP/1.0. The services that
-    /// receive the parameters of a call accept an additional 1 MiB for them.
-    message_bytes: usize = 1024 * 1024;
     /// The PreExec requests per second for one session on this node, or 0 for no limit. SP/1.0
     /// suggests 1,000. There is none by default, because many workers can share a session.
     calls_per_second_per_session: u32 = 0;
@@ -231,9 +227,6 @@ section! { "limits" LimitsSection
     /// The time in milliseconds that a unary PreExec may wait during sustained overload, or 0 to
     /// disable load shedding. The default is well below the 500 ms after which agents retry.
     overload_wait_ms: u64 = 100;
-    /// The maximum number of requests in flight on one `PreExecStream`. Further requests wait in
-    /// the stream. The default fills one batch.
-    stream_in_flight: usize = 256;
     /// The maximum number of client connections on all ports together, and of open response
     /// streams. The default bounds their memory. The limit on open files can allow fewer connections.
     connections: usize = 20_000;
@@ -246,8 +239,6 @@ section! { "limits" LimitsSection
     /// The deadline in milliseconds of a request whose client sets none. The default is longer than
     /// a leader election.
     deadline_ms: u64 = 2_000;
-    /// The longest deadline that a client may set, in milliseconds.
-    deadline_max_ms: u64 = 60_000;
 }
 
 section! { "audit" AuditSection
@@ -324,7 +315,7 @@ section! { "notifications" NotificationsSection
     /// The HTTP proxy for `proxy_origins`, such as `http://proxy.example:3128`.
     proxy: Option<HttpProxy> = None;
     /// The origins that are reached through `proxy`. The node connects to all others directly.
-    proxy_origins: Vec<String> = vec![haltgate_wire::admin::channel::SLACK_ORIGIN.to_owned()];
+    proxy_origins: Vec<String> = vec![haltgate_conversions::admin::channel::SLACK_ORIGIN.to_owned()];
 }
 
 section! { "console" ConsoleSection
@@ -488,7 +479,6 @@ impl Config {
         let (limits, raft, domain) = (&self.limits, &self.raft, &self.tls.trust_domain);
         let (members, own_id) = (&self.cluster.members, self.node.id);
         let ids: BTreeSet<u32> = members.iter().map(|entry| entry.id).collect();
-        let capacities = [limits.in_flight, limits.stream_in_flight];
         let TimingSection {
             heartbeat_ms,
             election_min_ms,
@@ -511,12 +501,11 @@ impl Config {
             !(self.audit.discard && self.audit.archive.is_some()),
                 "audit.discard" "cannot be combined with audit.archive; remove one of them";
             (raft.log_mib > 0 && raft.log_hours > 0), "raft" "log_mib and log_hours must be at least 1";
-            !capacities.contains(&0), "limits" "in_flight and stream_in_flight must be at least 1";
+            limits.in_flight > 0, "limits" "in_flight must be at least 1";
             (16..=1 << 20).contains(&limits.cache_mib), "limits.cache_mib" "must be between 16 and 1,048,576";
             (limits.connections >= 16), "limits.connections" "must be at least 16";
-            (1_024..=4 * 1024 * 1024).contains(&limits.message_bytes), "limits.message_bytes" "must be between 1 KiB and 4 MiB";
-            (limits.deadline_ms > 0 && limits.deadline_ms <= limits.deadline_max_ms),
-                "limits.deadline_ms" "must be greater than 0 and at most limits.deadline_max_ms";
+            (limits.deadline_ms > 0 && limits.deadline_ms <= DEADLINE_MAX_MS),
+                "limits.deadline_ms" "must be greater than 0 and at most 60000";
             self.traces.endpoint.as_ref().is_none_or(|endpoint| endpoint.starts_with("http://")),
                 "traces.endpoint" "must start with http://; TLS is not supported, so use a local collector";
             self.console.url.as_ref().is_none_or(|url| url.starts_with("https://") && !url.ends_with('/')),
@@ -569,7 +558,7 @@ impl Config {
                 "can be set only on a named guard; remove it",
             ))
         } else {
-            guard_config::file::validate(&self.guard)
+            validate_file(&self.guard)
                 .map(|guard| guard_config::source::with_config(guard, &self.guard))
         };
         let guard = guard.map_err(|error| ConfigError::invalid("guard", error))?;

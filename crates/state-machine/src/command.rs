@@ -3,12 +3,9 @@
 //! A command is plain data. Everything that is not deterministic, such as the time, random values,
 //! the authenticated identity and the results of inspecting parameters, is put into the command or
 //! its [`Batch`] before it enters the Raft log.
-//!
-//! The command-signing CAs are the certificate authorities whose users can sign admin commands.
 
 mod budget;
 mod channel;
-mod proxy;
 mod sign_in;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,19 +17,16 @@ use haltgate_audit::Seal;
 pub use haltgate_audit::facts::Execution;
 use haltgate_audit::facts::Software;
 use haltgate_audit::guard_bundle::Bundle;
-use haltgate_audit::signed_command::TrustStore;
 pub use haltgate_decision::HaltMode;
 use haltgate_decision::policy::{Hits, Matched};
 use haltgate_decision::{
     AgentId, ApprovalId, AttemptToken, Attribution, CredentialId, Digest, DurationNs, GuardId, Keyword,
-    ModelAliases, NanoUsd, Number, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp,
+    ModelAliases, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp,
     ToolName, ToolPattern,
 };
-use minicbor::bytes::ByteArray;
-pub use proxy::{ChargeOutageUsage, ProxyCaller, RenewProxyLease};
 pub use sign_in::{IssuePersonalKey, SetIssuer, SignIn, SignOut, SuspendUser};
 
-pub use crate::principal::{AgentPattern, IssuerRef, PROBE_ORGANIZATION, Principal};
+pub use crate::principal::{IssuerRef, Principal};
 pub use crate::row::Successor;
 use crate::row::answer::{AnswerId, Rememberable};
 use crate::row::budget_id::BudgetTarget;
@@ -67,9 +61,6 @@ haltgate_decision::stored! {
         /// the name from the certificate of the peer that sent the command. Trailing `None`s may be
         /// omitted.
         4 authenticated_by_node: Vec<Option<String>>,
-        /// The real time according to the clocks of the Raft voters. It is set only if log time has
-        /// run ahead of those clocks, and is used to check the timestamps of users' signatures.
-        5 clock: Option<Timestamp>,
     }
 
     /// A change to the replicated state. The variant numbers are stored on disk and must never be
@@ -136,8 +127,6 @@ haltgate_decision::stored! {
         32 ClearLabels(ClearLabels),
         /// Replaces several guards atomically.
         33 PutBundle(PutBundle),
-        /// Replaces the command-signing CAs.
-        42 SetAuthorities(SetAuthorities),
         /// Replaces the price table.
         44 SetPriceTable(SetPriceTable),
         /// Records that an approver requested the secret parameters of a call.
@@ -168,10 +157,6 @@ haltgate_decision::stored! {
         162 RequireCheckIn(RequireCheckIn),
         /// Changes a notification channel.
         193 ChangeChannel(ChangeChannel),
-        /// Creates, renews or ends the lease of an LLM proxy.
-        210 RenewProxyLease(RenewProxyLease),
-        /// Charges a request that an LLM proxy forwarded during an outage.
-        211 ChargeOutageUsage(ChargeOutageUsage),
         /// Revokes a remembered answer.
         220 ForgetAnswer(ForgetAnswer),
         /// Sets or deletes an issuer.
@@ -199,14 +184,6 @@ macro_rules! impl_caller {
                     $internal => None,
                 }
             }
-
-            /// Returns a mutable reference to the caller, or `None` for an internal command.
-            pub fn by_mut(&mut self) -> Option<&mut Principal> {
-                match self {
-                    $(Self::$with_caller(command) => Some(&mut command.by),)*
-                    $internal => None,
-                }
-            }
         }
     };
 }
@@ -214,13 +191,12 @@ macro_rules! impl_caller {
 impl_caller! {
     Delegate
     AbortCall ReconcileCall ForgetAnswer
-    RenewProxyLease ChargeOutageUsage
     DetectorReport CheckIn RequireCheckIn ChangeChannel
     Register PreExec PostExec EndSession ChangeBudget
     PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
     IssueToken RevokeToken SetPriceTable SetIssuer IssuePersonalKey SignOut
-    EndConsole RevealSecrets SetAuthorities RenewHolds ViewArguments EraseArguments;
+    EndConsole RevealSecrets RenewHolds ViewArguments EraseArguments;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
         | Self::RecordRetention(_) | Self::SignIn(_) | Self::SuspendUser(_)
@@ -271,8 +247,6 @@ impl Command {
                 | Self::EndSession(_)
                 | Self::Redeem(_)
                 | Self::RenewHolds(_)
-                | Self::RenewProxyLease(_)
-                | Self::ChargeOutageUsage(_)
         )
     }
 }
@@ -288,8 +262,6 @@ haltgate_decision::stored! {
         2 default_guard: Guard,
         /// Whether an organization without a budget may spend without limit.
         3 allow_unbudgeted_organizations: bool,
-        /// The initial command-signing CAs, if any.
-        5 authorities: Option<TrustStore>,
     }
 
     /// Records a detector's report, which can pause or halt a scope.
@@ -366,9 +338,6 @@ haltgate_decision::stored! {
         8 shared_session: bool,
         /// The agent's version, framework and runtime, for the audit log.
         9 software: Option<Software>,
-        /// Whether to replace the key's session if it was opened on an earlier UTC day. This bounds
-        /// the rows of a session that is never idle.
-        10 renew_daily: bool,
         /// Limits that the caller imposes on its own run. They require a session key.
         11 limits: Option<Box<Guard>>,
         /// The session's team and user, and the tags that the caller supplies for it.
@@ -432,8 +401,6 @@ haltgate_decision::stored! {
         9 parent_guard: Option<String>,
         /// The approval that the caller presents for this call.
         10 approval: Option<ApprovalId>,
-        /// The numeric values in the parameters, for the circuit breakers.
-        11 numbers: Vec<Number>,
         /// The results of evaluating policy rules against the parameters, if any guard has rules.
         12 rules: Option<RuleFacts>,
         /// The caller's token for this attempt to execute the call.
@@ -534,7 +501,6 @@ impl PreExec {
             request: None,
             parent_guard: None,
             approval: None,
-            numbers: Vec::new(),
             rules: None,
             attempt: None,
             subagent: None,
@@ -956,7 +922,7 @@ impl PutBundle {
     }
 }
 
-/// Constructors for the description of a membership change, which is part of the signed text.
+/// Constructors for the description of a membership change in the audit log.
 impl RecordMembership {
     /// Describes the addition of a learner.
     pub fn adding(node: impl std::fmt::Display, raft_id: u64) -> String {
@@ -978,7 +944,7 @@ impl RecordMembership {
 }
 
 impl ApprovalDecision {
-    /// Returns the name that is used in audit entries and signed commands.
+    /// Returns the name that is used in audit entries.
     pub const fn as_str(&self) -> &'static str {
         match self {
             Self::Approve => "approve",
@@ -1087,18 +1053,6 @@ haltgate_decision::stored! {
         7 quorum_checked_at: Option<u64>,
     }
 
-    /// Replaces the command-signing CAs.
-    pub struct SetAuthorities {
-        /// The authenticated caller.
-        0 by: Principal,
-        /// The new CAs and signing requirements.
-        1 authorities: TrustStore,
-        /// The caller's justification, for the audit log.
-        2 justification: String,
-        /// The idempotency key.
-        3 request: Request,
-    }
-
     /// Replaces the price table.
     pub struct SetPriceTable {
         /// The authenticated caller.
@@ -1190,9 +1144,6 @@ haltgate_decision::stored! {
         3 revocation_keys: Vec<String>,
         /// The time at which the user's certificate expires.
         4 until: Option<Timestamp>,
-        /// The public key that is derived from the secret. If this command is signed, that key can
-        /// sign admin commands for the user.
-        5 key: Option<ByteArray<32>>,
     }
 
     /// Extends the idle timeout of a console session.

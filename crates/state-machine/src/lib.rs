@@ -11,7 +11,7 @@
 //!
 //! Everything that replicas must agree on belongs here, except for the rules in `decision` and the
 //! entry format in `audit`. Code that needs a call's parameters belongs in `pipeline`, protobuf in
-//! `wire`, and storage in `store`.
+//! `conversions`, and storage in `store`.
 //!
 //! # Layers
 //!
@@ -25,7 +25,7 @@
 //! | `step` | Logic that several handlers share, such as settling a hold. |
 //! | `apply_context` | Access to rows, timers and the audit log while a batch is applied. |
 //! | [`guard`], [`budget`], [`Stops`], [`ticket_check`] | Read-only logic that spans several tables. |
-//! | [`command`], [`signed_command`] | The commands, and the text that users sign for them. |
+//! | [`command`] | The commands. |
 //! | [`row`], [`refusal`] | The stored data types, replies and errors. |
 //!
 //! The [`query`] module serves read requests. Section numbers and rule names such as R5 refer to
@@ -62,7 +62,6 @@ mod row_steps;
 mod scope;
 mod session_lookup;
 mod session_tree;
-pub mod signed_command;
 mod step;
 mod stops;
 pub mod ticket_check;
@@ -84,7 +83,7 @@ pub use row::guard::{Setting, SettingSet};
 pub use row::price::{Quote, Tokens};
 pub use row::refusal::{self, Refusal};
 pub use row::reply::{self, Reply};
-pub use row::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
+pub use row::{BudgetScope, Guard, LatchScope, PauseScope, TripPolicy, Unsettled, Window};
 pub use row_overlay::{Change, Overlay, RowsMut};
 pub use scope::{GuardScope, InvalidScope, RunId, Scope, ScopeId};
 pub use session_lookup::joins_worker_run;

@@ -35,7 +35,6 @@ pub mod outcome;
 pub mod pending_action;
 pub mod price;
 pub mod proposal;
-pub mod proxy_lease;
 pub mod refusal;
 pub mod reply;
 pub mod revocation;
@@ -73,10 +72,9 @@ pub use credential::{
 pub use detector::{CheckInRequirement, DetectorId};
 pub use erasure::Erasure;
 pub use guard::{
-    BudgetScope, Guard, LatchScope, PauseScope, RecordArguments, ToolLimit, TripPolicy, Unsettled, Window,
+    BudgetScope, Guard, LatchScope, PauseScope, RecordArguments, TripPolicy, Unsettled, Window,
 };
 pub use halt::{FirstRequest, HALT_HISTORY_MAX, Halt, HaltChange, Halts, SECOND_APPROVAL_TIMEOUT};
-use haltgate_audit::signed_command::TrustStore;
 use haltgate_audit::{KeyRing, Seal};
 use haltgate_decision::GuardId;
 pub use haltgate_decision::HaltMode;
@@ -90,7 +88,6 @@ pub use nonces::Nonces;
 use outcome::TrackedCalls;
 pub use pending_action::{Actor, PendingAction};
 use price::PriceFile;
-use proxy_lease::ProxyLeases;
 pub use revocation::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Revoked};
 pub use run::{Run, RunHalt, RunPause};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
@@ -160,8 +157,6 @@ haltgate_decision::stored! {
         51 UsagePeriod(UsagePeriod),
         /// The number of an organization's agents that have usage rows today.
         52 UsageAgents(UsageAgents),
-        /// The command-signing CAs.
-        20 TrustStore(TrustStore),
         /// The run that a session ID belongs to.
         21 RunId(RunId),
         /// The user who is responsible for a pending action.
@@ -188,8 +183,6 @@ haltgate_decision::stored! {
         184 Override(Override),
         /// A notification channel that was added through the API.
         193 StoredChannel(Box<StoredChannel>),
-        /// The leases of LLM proxies.
-        210 ProxyLeases(ProxyLeases),
         /// A remembered answer.
         220 Answer(Box<Answer>),
         /// The settings of an issuer.
@@ -380,8 +373,6 @@ tables! {
     UsageTotals() by (UsageOwner, UsageName): |(owner, name)| Key::CurrentUsage(owner.clone(), name.clone());
     UsagePeriod() by (Interval, Timestamp, UsageOwner): |(interval, start, owner)| Key::UsagePeriod(*interval, *start, owner.clone());
     UsageAgents() by OrganizationId: |id| Key::UsageAgents(id.clone());
-    TrustStore() by (): |()| Key::Authorities;
-    ProxyLeases() by (): |()| Key::ProxyLeases;
     PriceFile() by (): |()| Key::PriceFile;
     AuditUsage() by OrganizationId: |id| Key::AuditUsage(id.clone());
     RevokedCredential() by CredentialId: |id| Key::RevokedCredential(id.clone());

@@ -39,7 +39,7 @@ class Verdict:
     retry_after_ms: int = 0
     """The delay in milliseconds after which a retry may succeed, or 0 if it is unknown."""
     warnings: tuple[str, ...] = ()
-    """Warnings for the agent, such as the names of limits that are nearly exhausted."""
+    """Warnings for the agent, such as `fallback_price` for a model without a price."""
     blocked_by: str | None = None
     """The scope of the halt or guard that denied the call, or the ID of the budget."""
     ticket: str | None = field(default=None, repr=False)

@@ -118,7 +118,7 @@ def test_dispatcher_hides_no_argument_of_the_model() -> None:
     def dispatch(name: str, args: Any = None, **options: Any) -> str:
         return "ran"
 
-    rule = {"id": "user", "when": [{"path": ["user"], "op": "exists"}]}
+    rule = {"id": "user", "expr": "has(args.user)"}
     haltgate.init(limits={"rules": [rule]})
     assert dispatch("search", {}, user=object()) == "ran"
     assert outcome(dispatch, "search", {"user": "admin"}) == "policy:user"

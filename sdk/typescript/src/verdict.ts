@@ -28,7 +28,7 @@ export interface Verdict {
   readonly budgetRemaining: string | undefined;
   /** The delay in milliseconds after which a retry may succeed, or 0 if it is unknown. */
   readonly retryAfterMs: number;
-  /** Warnings for the agent, such as the names of limits that are nearly exhausted. */
+  /** Warnings for the agent, such as `fallback_price` for a model without a price. */
   readonly warnings: readonly string[];
   /** The scope of the halt or guard that denied the call, or the ID of the budget. */
   readonly blockedBy: string | undefined;

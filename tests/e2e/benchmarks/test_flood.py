@@ -36,8 +36,9 @@ def prepare_run(connection: HTTPSConnection, key: str) -> str:
     for pattern in "*" * 109, "*_*_*", "*_":
         for layer in range(8):
             window = {"window_duration_s": layer + 1, "window_max_calls": 1_000_000}
-            overrides = [{"tool": f"{pattern}{number}_*", **window} for number in range(64)]
-            post(connection, key, "/v1/sessions", limits={"tool_overrides": overrides})
+            tools = [f"{pattern}{number}_*" for number in range(64)]
+            rules = [{"id": f"r{layer}-{n}", "effect": "note", "tools": tools} for n in range(5)]
+            post(connection, key, "/v1/sessions", limits={"rules": rules, **window})
     names = ("mcp" + "_" * length for length in range(125, 0, -1))
     return next(n for n in names if post(connection, key, "/v1/calls", tool=n, params={}) != 400)
 

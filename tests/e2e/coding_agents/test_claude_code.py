@@ -8,9 +8,7 @@ budget, and each execution costs `DEFAULT_HOLD`.
 
 from __future__ import annotations
 
-import json
 import os
-import re
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
@@ -21,18 +19,16 @@ from typing import Any, NamedTuple
 import claude_agent_sdk as sdk
 import pytest
 from support.cluster import DEFAULT_HOLD, DevNode, ThreeNodeCluster
-from support.paths import ROOT
 from support.polling import until
 
 from e2e.coding_agents.claude_harness import ClaudeCode
 
 pytestmark = pytest.mark.suite("frameworks", environment="claude")
 
-PAGE = ROOT / "docs/reference/hooks.md"
 RULES = """
 rules = [
-  { id = "denied", effect = "deny", tools = ["Bash"], when = [{ path = ["command"], op = "matches", values = ["*denied*"] }] },
-  { id = "asked", effect = "ask", tools = ["Bash"], when = [{ path = ["command"], op = "matches", values = ["*asked*"] }] },
+  { id = "denied", effect = "deny", tools = ["Bash"], expr = "glob(args.command, '*denied*')" },
+  { id = "asked", effect = "ask", tools = ["Bash"], expr = "glob(args.command, '*asked*')" },
 ]
 """
 
@@ -56,8 +52,7 @@ class ClusterState(NamedTuple):
     binary: str = "haltgate"
 
     def environment(self) -> dict[str, str]:
-        ca = {"HALTGATE_CA": self.ca, "NODE_EXTRA_CA_CERTS": self.ca}
-        return {"HALTGATE_URL": self.url, "HALTGATE_API_KEY": self.key, **ca}
+        return {"HALTGATE_URL": self.url, "HALTGATE_API_KEY": self.key, "HALTGATE_CA": self.ca}
 
 
 def state_for(dev_node: DevNode | ThreeNodeCluster, **overrides: Any) -> ClusterState:
@@ -127,55 +122,34 @@ def state(request: pytest.FixtureRequest, dev_node: DevNode) -> Iterator[tuple[s
         yield request.param, state
 
 
-def settings(
-    state: ClusterState,
-    kind: str = "http",
-    fail_closed: bool = True,
-    allowed: bool = True,
-    query: str = "",
-) -> dict[str, Any]:
-    """Returns the settings from the documentation page, adjusted for one test case.
+def settings(state: ClusterState, fail_closed: bool = True, allowed: bool = True) -> dict[str, Any]:
+    """Returns Claude Code's settings for one test case.
 
     Args:
-        kind: The type of hook, `http` or `command`.
-        fail_closed: Keep the hook's `onFailure` setting, which blocks the tool if the hook fails.
+        fail_closed: Add the setting `onFailure`, which blocks the tool if the hook fails.
         allowed: Whether Claude Code's own permissions allow the tool.
-        query: A query string to append to the hook's URL.
     """
-    (page,) = re.findall(r"```json\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    config: dict[str, Any] = json.loads(
-        page.replace(
-            "https://HOST:8443/v1/hooks/claude-code", f"{state.url}/v1/hooks/claude-code{query}"
-        )
-    )
-    config["permissions"] = {"allow": ["Bash(touch:*)"] if allowed else []}
     # Use a short timeout for an unresponsive node. A healthy node can be slow on a busy machine.
     timeout = 20 if state.responds else 2
-    for [matcher] in config["hooks"].values():
-        (hook,) = matcher["hooks"]
-        on_failure = {"onFailure": hook.pop("onFailure")} if "onFailure" in hook else {}
-        if kind == "command":
-            hook = {
-                "type": "command",
-                "command": f"{state.binary} hook claude-code --deadline {timeout - 1}s",
-            }
-        matcher["hooks"] = [{**hook, "timeout": timeout, **(on_failure if fail_closed else {})}]
-    return config
+    command = f"{state.binary} hook claude-code --wait 0s --deadline {timeout - 1}s"
+    hook = {"type": "command", "command": command, "timeout": timeout}
+    before = {**hook, "onFailure": "block"} if fail_closed else hook
+    hooks = {"PreToolUse": before, "PostToolUse": hook, "PostToolUseFailure": hook}
+    return {
+        "permissions": {"allow": ["Bash(touch:*)"] if allowed else []},
+        "hooks": {event: [{"matcher": "*", "hooks": [each]}] for event, each in hooks.items()},
+    }
 
 
 @pytest.mark.parametrize("allowed", [True, False], ids=["allowed", "not allowed"])
 @pytest.mark.parametrize("fail_closed", [True, False], ids=["block", "unset"])
-@pytest.mark.parametrize("kind", ["http", "command"])
 def test_only_an_allow_runs_the_tool(
-    state: tuple[str, ClusterState], claude: ClaudeCode, kind: str, fail_closed: bool, allowed: bool
+    state: tuple[str, ClusterState], claude: ClaudeCode, fail_closed: bool, allowed: bool
 ) -> None:
     name, cluster = state
-    # docs/reference/hooks.md documents this exception: an HTTP hook without `onFailure`
-    # fails open if the node does not respond.
-    fails_open = kind == "http" and not fail_closed and not cluster.responds
-    expected = allowed and (name == "ALLOW" or fails_open)
+    expected = allowed and name == "ALLOW"
     ran, output = claude.run(
-        settings(cluster, kind, fail_closed, allowed), cluster.environment(), cluster.file
+        settings(cluster, fail_closed, allowed), cluster.environment(), cluster.file
     )
     assert ran == expected, (output, claude.results)
 
@@ -185,7 +159,7 @@ def test_missing_hook_command_blocks_only_with_on_failure(
     dev_node: DevNode, claude: ClaudeCode, fail_closed: bool
 ) -> None:
     missing = state_for(dev_node, binary="/nowhere/haltgate", key="hg_wrong")
-    ran, _ = claude.run(settings(missing, "command", fail_closed), missing.environment(), "ran")
+    ran, _ = claude.run(settings(missing, fail_closed), missing.environment(), "ran")
     assert ran == (not fail_closed)
 
 
@@ -199,23 +173,6 @@ def approval_node(dev_node: DevNode) -> DevNode:
             dev_node.cli("approvals", "reject", approval, user="approver")
     assert not dev_node.pending_approvals()
     return dev_node
-
-
-def test_deferred_run_resumes_after_approval(approval_node: DevNode, claude: ClaudeCode) -> None:
-    state, (spent, held) = state_for(approval_node), approval_node.balance()
-    deferring = settings(state, query="?hitl=defer")
-    ran, output = claude.run(deferring, state.environment(), "asked")
-    assert not ran and output["stop_reason"] == "tool_deferred", output
-    (approval,) = approval_node.pending_approvals()
-    approval_node.cli("approvals", "approve", approval, user="approver")
-    ran, output = claude.run(
-        deferring, state.environment(), "asked", "--resume", output["session_id"]
-    )
-    assert ran, (output, claude.results)
-    assert (
-        approval_node.balance() == (spent + DEFAULT_HOLD, held)
-        and not approval_node.pending_approvals()
-    )
 
 
 def test_approval_allows_one_retry_of_the_same_call(
@@ -240,12 +197,3 @@ def test_approval_allows_one_retry_of_the_same_call(
     assert not run_tool(), "one approval ran the tool twice"
     (second_approval,) = approval_node.pending_approvals()
     approval_node.cli("approvals", "reject", second_approval, user="approver")
-
-
-def test_allow_decide_bypasses_claude_code_permissions(
-    dev_node: DevNode, claude: ClaudeCode
-) -> None:
-    state = state_for(dev_node)
-    assert claude.run(
-        settings(state, allowed=False, query="?allow=decide"), state.environment(), "ran"
-    )[0], claude.results

@@ -8,58 +8,35 @@ from __future__ import annotations
 
 import gzip
 import itertools
-import json
 import resource
 import socket
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 
 import pytest
 from support.cluster import DevNode, HttpResponse
 
 numbers = itertools.count()
-AllowsTool = Callable[[HttpResponse], bool]
+CALLS = "/v1/calls"
 
-# For each endpoint that returns verdicts, a function that checks whether the tool would run.
-ALLOWS_TOOL: dict[str, AllowsTool] = {
-    "/v1/calls": lambda response: response.status == 200 and response.body["verdict"] == "ALLOW",
-    # Claude Code also runs the tool if the hook returns an error status.
-    "/v1/hooks/claude-code": lambda response: (
-        response.status != 200 or "permissionDecision" not in response.body["hookSpecificOutput"]
-    ),
-    "/access/v1/evaluation": lambda response: (
-        response.status == 200 and response.body["decision"] is True
-    ),
-    "/beta/litellm_basic_guardrail_api": lambda response: (
-        response.status == 200 and response.body["action"] != "BLOCKED"
-    ),
-}
+
+def allows_tool(response: HttpResponse) -> bool:
+    return response.status == 200 and response.body["verdict"] == "ALLOW"
 
 
 @pytest.fixture(scope="module", autouse=True)
 def rules(dev_node: DevNode) -> None:
     # Deny `pay` if `n` exceeds 2^53, above which a 64-bit float cannot represent every integer.
-    when = '{ path = ["n"], op = "greater_than", values = ["9007199254740992"] }'
+    expr = "args.n > 9007199254740992"
     dev_node.put_guard(
-        f'max_repeat_calls = 0\nrules = [{{ id = "big", effect = "deny", tools = ["pay"], when = [{when}] }}]\n'
+        f'max_repeat_calls = 0\nrules = [{{ id = "big", effect = "deny", tools = ["pay"], expr = "{expr}" }}]\n'
     )
 
 
-def request_body(path: str, params: str = '{"a":{"b":1}}', tool: str = "read") -> str:
-    """Returns a request body for `path`. It is built as text so that it can be invalid JSON."""
-    id = f"malformed-{next(numbers)}"
-    if path == "/v1/calls":
-        return f'{{"session_key":"malformed","tool":"{tool}","tags":{{"t":"1"}},"params":{params}}}'
-    if path == "/v1/hooks/claude-code":
-        event = '"session_id":"malformed","hook_event_name":"PreToolUse"'
-        return f'{{{event},"tool_name":"{tool}","tool_use_id":"{id}","tool_input":{params}}}'
-    if path == "/access/v1/evaluation":
-        subject = '"subject":{"type":"agent","id":"bot-1"},"action":{"name":"use"}'
-        return f'{{{subject},"resource":{{"type":"tool","id":"{tool}"}},"context":{params}}}'
-    # The remaining endpoint is LiteLLM's guardrail API. It ignores call IDs, so none is sent.
-    call = f'{{"function":{{"name":"{tool}","arguments":{json.dumps(params)}}}}}'
-    return f'{{"input_type":"response","litellm_trace_id":"malformed","tool_calls":[{call}]}}'
+def request_body(params: str = '{"a":{"b":1}}', tool: str = "read") -> str:
+    """Returns the body of a call. It is built as text so that it can be invalid JSON."""
+    return f'{{"session_key":"malformed","tool":"{tool}","tags":{{"t":"1"}},"params":{params}}}'
 
 
 def post(dev_node: DevNode, path: str, body: str | bytes, **headers: str) -> HttpResponse:
@@ -75,9 +52,8 @@ def with_duplicate_keys(text: str) -> Iterator[str]:
             yield f"{text[: index + 1]}{member}:0,{text[index + 1 :]}"
 
 
-@pytest.mark.parametrize("path", ALLOWS_TOOL)
-def test_every_endpoint_rejects_invalid_json(dev_node: DevNode, path: str) -> None:
-    assert ALLOWS_TOOL[path](post(dev_node, path, request_body(path)))
+def test_invalid_json_is_rejected(dev_node: DevNode) -> None:
+    assert allows_tool(post(dev_node, CALLS, request_body()))
     deep = f'{{"a":{"[" * 66}{"]" * 66}}}'
     invalid = [
         '{"a":NaN}',
@@ -89,7 +65,7 @@ def test_every_endpoint_rejects_invalid_json(dev_node: DevNode, path: str) -> No
     ]
     invalid += [deep, "[]", "1", "{"]
     bodies = [
-        request_body(path, params)
+        request_body(params)
         for params in [
             *invalid,
             '{"a":1,"\\u0061":2}',
@@ -97,27 +73,26 @@ def test_every_endpoint_rejects_invalid_json(dev_node: DevNode, path: str) -> No
         ]
     ]
     bodies += [
-        *with_duplicate_keys(request_body(path)),
-        request_body(path) + "x",
-        request_body(path) * 2,
-        f"[{request_body(path)}]",
+        *with_duplicate_keys(request_body()),
+        request_body() + "x",
+        request_body() * 2,
+        f"[{request_body()}]",
         "",
         "null",
         "[]",
     ]
-    allowed = [body for body in bodies if ALLOWS_TOOL[path](post(dev_node, path, body))]
+    allowed = [body for body in bodies if allows_tool(post(dev_node, CALLS, body))]
     assert not allowed
 
 
-@pytest.mark.parametrize("path", ALLOWS_TOOL)
-def test_duplicate_key_in_an_ignored_field_is_rejected(dev_node: DevNode, path: str) -> None:
+def test_duplicate_key_in_an_unknown_field_is_rejected(dev_node: DevNode) -> None:
     for members in '"x":1,"\\u0078":2', '"x":[{"y":"\\"}","y":2}]':
-        body = f"{request_body(path)[:-1]},{members}}}"
-        assert not ALLOWS_TOOL[path](post(dev_node, path, body))
+        body = f"{request_body()[:-1]},{members}}}"
+        assert not allows_tool(post(dev_node, CALLS, body))
 
 
 def test_report_with_a_duplicate_key_is_rejected(dev_node: DevNode) -> None:
-    call = post(dev_node, "/v1/calls", request_body("/v1/calls")).body
+    call = post(dev_node, CALLS, request_body()).body
     path = f"/v1/sessions/{call['session']}/calls/{call['request_id']}/outcome"
     assert post(dev_node, path, '{"cost":"1","cost":"0"}').status == 400
     assert post(dev_node, path, '{"cost":"0","result":{"a":1,"a":2}}').status == 200
@@ -143,7 +118,7 @@ def test_report_with_a_duplicate_key_is_rejected(dev_node: DevNode) -> None:
 )
 def test_invalid_field_values_are_rejected(dev_node: DevNode, member: str) -> None:
     response = post(
-        dev_node, "/v1/calls", request_body("/v1/calls").replace("{", f"{{{member},", 1)
+        dev_node, CALLS, request_body().replace("{", f"{{{member},", 1)
     )
     assert (response.status, response.headers["content-type"]) == (400, "application/problem+json")
 
@@ -155,7 +130,7 @@ def test_numbers_beyond_2_to_the_53_are_not_rounded(dev_node: DevNode) -> None:
         ("-0", "ALLOW"),
     ):
         assert (
-            post(dev_node, "/v1/calls", request_body("/v1/calls", f'{{"n":{number}}}', "pay")).body[
+            post(dev_node, CALLS, request_body(f'{{"n":{number}}}', "pay")).body[
                 "verdict"
             ]
             == verdict
@@ -163,13 +138,13 @@ def test_numbers_beyond_2_to_the_53_are_not_rounded(dev_node: DevNode) -> None:
 
 
 def test_compressed_bodies_are_rejected(dev_node: DevNode) -> None:
-    body = request_body("/v1/calls").encode()
+    body = request_body().encode()
     for payload, headers in (
         (gzip.compress(body), {"content_encoding": "gzip"}),
         (gzip.compress(body), {}),
         (body, {"content_encoding": "gzip"}),
     ):
-        assert post(dev_node, "/v1/calls", payload, **headers).status in (400, 415)
+        assert post(dev_node, CALLS, payload, **headers).status in (400, 415)
 
 
 def connect(dev_node: DevNode) -> socket.socket:
@@ -218,7 +193,7 @@ def is_rejected(received: bytes) -> bool:
 
 def test_request_with_two_lengths_closes_the_connection(dev_node: DevNode) -> None:
     """Guards against request smuggling, in which a proxy and the node use different lengths."""
-    body = request_body("/v1/calls").encode()
+    body = request_body().encode()
     chunked = b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body)
     with closing(RawConnection(dev_node)) as raw:
         raw.socket.sendall(
@@ -237,7 +212,7 @@ def test_request_with_two_lengths_closes_the_connection(dev_node: DevNode) -> No
     ],
 )
 def test_ambiguous_body_length_is_rejected(dev_node: DevNode, line: str) -> None:
-    body = request_body("/v1/calls").encode()
+    body = request_body().encode()
     with closing(RawConnection(dev_node)) as raw:
         raw.socket.sendall(
             request_head(dev_node, line, length=len(body) if "length" in line else None)
@@ -247,7 +222,7 @@ def test_ambiguous_body_length_is_rejected(dev_node: DevNode, line: str) -> None
 
 
 def test_oversized_headers_are_rejected(dev_node: DevNode) -> None:
-    body = request_body("/v1/calls").encode()
+    body = request_body().encode()
     for lines in [f"x: {'a' * 20480}"], [f"x-{index}: {'a' * 200}" for index in range(100)]:
         with closing(RawConnection(dev_node)) as raw:
             raw.socket.sendall(request_head(dev_node, *lines, length=len(body)) + body)
@@ -256,7 +231,7 @@ def test_oversized_headers_are_rejected(dev_node: DevNode) -> None:
 
 def test_truncated_body_is_rejected_and_not_charged(dev_node: DevNode) -> None:
     spent = dev_node.balance()
-    body = request_body("/v1/calls").encode()
+    body = request_body().encode()
     for end in range(len(body)):
         with closing(RawConnection(dev_node)) as raw:
             raw.socket.sendall(request_head(dev_node, length=end) + body[:end])
@@ -269,7 +244,7 @@ def test_truncated_body_is_rejected_and_not_charged(dev_node: DevNode) -> None:
 @pytest.mark.parametrize("slow", ["headers", "body"])
 @pytest.mark.suite("slow-e2e")
 def test_slowloris_request_times_out(dev_node: DevNode, slow: str) -> None:
-    body = request_body("/v1/calls").encode()
+    body = request_body().encode()
     start = request_head(dev_node, length=len(body))
     with closing(RawConnection(dev_node)) as raw:
         raw.socket.sendall(start if slow == "body" else b"")
@@ -298,6 +273,6 @@ def test_idle_connections_do_not_block_other_clients(dev_node: DevNode) -> None:
             # The first 501 connections complete the TLS handshake, and the others never start it.
             idle.enter_context(connect(dev_node) if index > 500 else RawConnection(dev_node).socket)
             if not index % 500:
-                assert ALLOWS_TOOL["/v1/calls"](
-                    post(dev_node, "/v1/calls", request_body("/v1/calls", f'{{"n":{index}}}'))
+                assert allows_tool(
+                    post(dev_node, CALLS, request_body(f'{{"n":{index}}}'))
                 )

@@ -41,8 +41,8 @@ def rule(name: str, effect: str, tool: str, **conditions: Any) -> Json:
     return {"id": name, "effect": f"RULE_EFFECT_{effect.upper()}", "tools": [tool], **conditions}
 
 
-def over(amount: int) -> list[Json]:
-    return [{"path": ["amount"], "op": "PREDICATE_OP_GREATER_THAN", "values": [str(amount)]}]
+def over(amount: int) -> str:
+    return f"args.amount > {amount}"
 
 
 # The high limits make the real sessions count calls for the lower limits of the candidates.
@@ -53,9 +53,10 @@ COMMON: Json = {
     "window_max_calls": 1000,
     "window_duration_s": 3600,
 }
-RULES = [rule("large", "ask", "pay", when=over(600)), rule("huge", "deny", "pay", when=over(800))]
-PLAIN = COMMON | {"rules": RULES}
-INSPECTING: Json = PLAIN | {
+RULES = [rule("large", "ask", "pay", expr=over(600)), rule("huge", "deny", "pay", expr=over(800))]
+PLAIN = [COMMON | {"rules": [rule("shell", effect, "Bash")]} for effect in ("ask", "deny")]
+INSPECTING: Json = COMMON | {
+    "rules": RULES,
     "extends": ["solo"],
     "tools": [{"tool": "read_mail", "adds_labels": ["seen"]}],
 }
@@ -67,7 +68,7 @@ CANDIDATE = INSPECTING | {
     "max_total_calls": 20,
     "rules": [
         rule("large", "ask", "pay", expr="args.amount > 300 || estimate > 0.000015"),
-        rule("production", "deny", "deploy", tags=[{"key": "env", "matches": "prod*"}]),
+        rule("production", "deny", "deploy", expr="has(tags.env) && glob(tags.env, 'prod*')"),
         rule("more-mail", "ask", "read_mail", given=AFTER_MAIL),
     ],
 }
@@ -213,7 +214,7 @@ def test_predictions_equal_real_verdicts(api: Api) -> None:
     print(f"\nsimulated {CALLS} calls in {seconds:.2f} s: {dict(totals)}")
 
 
-@pytest.mark.parametrize("guard", [PLAIN, INSPECTING], ids=["plain", "inspecting"])
+@pytest.mark.parametrize("guard", [*PLAIN, INSPECTING], ids=["ask", "deny", "inspecting"])
 def test_only_changed_rules_need_recorded_arguments(api: Api, guard: Json) -> None:
     api.put({"record_arguments": "RECORD_ARGUMENTS_NONE"}, "default")
     api.put(guard)
@@ -222,7 +223,7 @@ def test_only_changed_rules_need_recorded_arguments(api: Api, guard: Json) -> No
         guard | {"max_repeat_calls": 1, "window_max_calls": 4, "max_call_usd": 0.000015},
         COMMON | {"hitl_mode": "HITL_ALWAYS", "max_total_calls": 9},
         COMMON | {"rules": [rule("target", "deny", "deploy", expr="target == 'prod'")]},
-        guard | {"rules": [rule("after-mail", "ask", "deploy", given=AFTER_MAIL), *RULES]},
+        guard | {"rules": [rule("after-mail", "ask", "deploy", given=AFTER_MAIL), *guard["rules"]]},
     ]
     uncertain: list[Json] = [
         CANDIDATE,

@@ -104,13 +104,13 @@ def test_guards_see_the_model_that_the_price_table_resolves(
 
 
 def test_expensive_limits_are_refused_with_their_field(dev_node: DevNode) -> None:
-    overrides = [{"tool": f"{'*' * 109}{number}*", "ask": True} for number in range(64)]
-    refusal = post(dev_node, "/v1/sessions", limits={"tool_overrides": overrides})
-    assert "limits.tool_overrides: too expensive" in str(refusal)
+    tools = [f"{'*' * 109}{number}*" for number in range(64)]
+    refusal = post(dev_node, "/v1/sessions", limits={"rules": [{"id": "r", "tools": tools}]})
+    assert "limits.rules: too expensive" in str(refusal)
 
 
-def test_predicates_share_a_work_limit(dev_node: DevNode) -> None:
-    rule = '{ id = "r%d", when = [{ path = ["text"], op = "matches", values = ["*needle*"] }] }'
+def test_expressions_share_a_work_limit(dev_node: DevNode) -> None:
+    rule = """{ id = "r%d", expr = "glob(args.text, '*needle*')" }"""
     dev_node.put_guard(f"rules = [{', '.join(rule % number for number in range(200))}]")
     for size, reason in (1_000, "within_thresholds"), (100_000, "policy:error"):
         call = post(dev_node, "/v1/calls", tool="write", params={"text": "n" * size})

@@ -116,8 +116,7 @@ pub fn json(bytes: &[u8]) -> Option<()> {
         (original.digest, original.opaque),
         (reparsed.digest, reparsed.opaque)
     );
-    // The results of the next two calls are unused. The calls only must not panic.
-    original.numbers(&[]);
+    // The result of the next call is unused. The call only must not panic.
     signals(
         INSPECTIONS.values().flat_map(|dialects| dialects.iter().take(2)),
         &original.value.unwrap(),

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use haltgate_cluster::{Options, Priority};
-use haltgate_decision::policy::{CHOICES_MAX, Effect, Predicate, Rule, Scalar, TEXT_MAX, Test};
-use haltgate_decision::{Digest, GuardId, OrganizationId, RequestId, RuleId};
+use haltgate_decision::policy::{Effect, Rule, TOOLS_MAX};
+use haltgate_decision::{Digest, GuardId, OrganizationId, RequestId, RuleId, ToolPattern};
 use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{Engage, Principal, PutGuard, RecordAuthFailure, Request};
 use haltgate_state_machine::row::HaltMode;
@@ -233,7 +233,6 @@ fn principal(name: &str) -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -260,7 +259,7 @@ async fn repeating_tenant(mut client: Client) -> SimResult {
     Ok(())
 }
 
-/// Writes a guard that has many rules, each with the maximum number of choices.
+/// Writes a guard that has many rules, each with the maximum number of tools.
 async fn put_large_guard(client: &mut Client) -> SimResult {
     let organization = OrganizationId::parse("acme")?;
     let rules: SimResult<Vec<Rule>> = (0..RULES).map(large_rule).collect();
@@ -307,12 +306,9 @@ async fn operator(mut client: Client) -> SimResult {
 }
 
 fn large_rule(number: usize) -> SimResult<Rule> {
-    let choices = (0..CHOICES_MAX).map(|choice| Scalar::Text(format!("{choice:0>TEXT_MAX$}")));
     Ok(Rule {
-        when: vec![Predicate {
-            path: vec!["to".to_owned()],
-            test: Test::OneOf(choices.collect()),
-        }],
+        // Each name has 256 bytes.
+        tools: vec![ToolPattern::parse(&"ä".repeat(128))?; TOOLS_MAX],
         ..Rule::new(RuleId::parse(&format!("r-{number}"))?, Effect::Ask)
     })
 }

@@ -4,14 +4,13 @@
 //! is a *strict repeat* if, in addition, their results are not known to differ. A call with new
 //! arguments is never treated as a loop.
 //!
-//! There are five detectors. Two count strict repeats, and one counts calls that were made before.
-//! The other two ignore the arguments: one counts failures, and the other counts calls whose
-//! outcome was not reported. If a detector matches, the built-in rule Q6 denies the call. The
-//! thresholds come from the session's guard.
+//! There are four detectors. Two count strict repeats, and one counts calls that were made before.
+//! The fourth ignores the arguments and counts failures. If a detector matches, the built-in rule
+//! Q6 denies the call. The thresholds come from the session's guard.
 //!
 //! Agents report their own results, so they could report false ones to avoid detection. An agent
 //! that invents a different result each time is still stopped by `max_repeats_any_result`.
-//! Reporting false successes evades only the detectors that count failures and unreported calls.
+//! Reporting false successes evades only the detector that counts failures.
 //!
 //! `docs/internals/loop-detection.md` gives the measured false positive rates.
 
@@ -23,6 +22,8 @@ use crate::value::id::ToolName;
 /// The number of calls that a session's history retains. Cycles longer than half of this are not
 /// detected.
 pub const HISTORY_MAX: usize = 64;
+/// The maximum number of markers that link a call to an earlier conversation. Each costs a read.
+pub const PREVIOUS_MARKERS_MAX: usize = 24;
 /// The number of calls, including the current one, that [`Loops::repeats`] examines. It is also the
 /// maximum number of calls that remain blocked after a loop is detected.
 pub const LOOP_WINDOW: usize = 8;
@@ -43,21 +44,18 @@ crate::stored! {
         3 max_repeats_any_result: Option<u32>,
         /// Replaces `max_repeats_any_result` if this call or the preceding one uses a polling tool.
         4 max_polling_repeats: Option<u32>,
-        /// Denies the Nth consecutive call to one tool if no outcome was reported in between.
-        5 unreported_streak_threshold: Option<u32>,
         /// Denies calls once the reported failures outnumber the reported successes by N.
-        6 failure_excess_threshold: Option<u32>,
+        5 failure_excess_threshold: Option<u32>,
     }
 }
 
 /// The configuration key, minimum and maximum of each threshold, in the order of
 /// `Loops::thresholds`.
-const RANGES: [(&str, u32, u32); 6] = [
+const RANGES: [(&str, u32, u32); 5] = [
     ("loop_repeats", 3, 7),
     ("max_repeats_same_result", 3, 32),
     ("max_repeats_any_result", 3, u32::MAX),
     ("max_polling_repeats", 3, u32::MAX),
-    ("unreported_streak_threshold", 2, u32::MAX),
     ("failure_excess_threshold", 2, u32::MAX),
 ];
 
@@ -70,19 +68,15 @@ impl Loops {
         max_repeats_same_result: Some(8),
         max_repeats_any_result: Some(20),
         max_polling_repeats: Some(36),
-        // This detector is off, because it also stops working agents that use a single tool and
-        // report no outcomes.
-        unreported_streak_threshold: None,
         failure_excess_threshold: Some(12),
     };
 
-    fn thresholds(&self) -> [Option<u32>; 6] {
+    fn thresholds(&self) -> [Option<u32>; 5] {
         [
             self.repeats,
             self.max_repeats_same_result,
             self.max_repeats_any_result,
             self.max_polling_repeats,
-            self.unreported_streak_threshold,
             self.failure_excess_threshold,
         ]
     }
@@ -104,19 +98,16 @@ pub struct LoopState {
     /// The number of consecutive calls that had been made before.
     #[n(1)]
     consecutive_repeats: u32,
-    /// The number of consecutive calls to one tool since the last reported outcome.
-    #[n(2)]
-    unreported: u32,
     /// The excess of reported failures over reported successes. It never drops below zero.
-    #[n(3)]
+    #[n(2)]
     failures: u32,
     /// The number of calls that loop detectors have denied so far.
-    #[n(4)]
+    #[n(3)]
     pub denials: u32,
     /// The fingerprints of up to `LOOP_WINDOW` calls that are denied until a different call has
     /// run. A denial clears the history, so without this list the agent could resume the same loop
     /// at once.
-    #[n(5)]
+    #[n(4)]
     blocked_fingerprints: Vec<u64>,
 }
 
@@ -176,20 +167,17 @@ pub struct CurrentCall {
     pub call: u64,
     /// Whether the tool is a polling tool, which is expected to be called repeatedly.
     pub polling: bool,
-    /// Whether the previous call used the same tool.
-    pub same_tool: bool,
 }
 
 impl CurrentCall {
     /// Describes a call from its tool and the digest of its arguments.
-    pub fn new(tool: &ToolName, digest: Option<Digest>, polling: bool, same_tool: bool) -> CurrentCall {
+    pub fn new(tool: &ToolName, digest: Option<Digest>, polling: bool) -> CurrentCall {
         let digest = digest.as_ref().map_or(&[][..], |digest| digest.as_bytes());
         // The zero byte separates the name from the digest.
         let parts = [tool.as_str().as_bytes(), &[0], digest];
         CurrentCall {
             call: fingerprint(&Digest::sha256_parts(&parts)),
             polling,
-            same_tool,
         }
     }
 }
@@ -200,13 +188,6 @@ pub fn fingerprint(digest: &Digest) -> u64 {
 }
 
 impl LoopState {
-    /// Returns whether too many consecutive calls to this tool have no reported outcome. Such a
-    /// call is denied with the reason code `name_repeat_exceeded`.
-    pub fn has_unreported_streak(&self, loops: &Loops, current: CurrentCall) -> bool {
-        let streak = self.unreported.saturating_add(1);
-        !current.polling && current.same_tool && reaches(streak, loops.unreported_streak_threshold)
-    }
-
     /// Returns whether failures outnumber successes by at least the threshold. The call is then
     /// denied with the reason code `retry_storm`.
     pub fn has_excess_failures(&self, loops: &Loops, current: CurrentCall) -> bool {
@@ -280,11 +261,6 @@ impl LoopState {
 
     /// Records that the call with this number was allowed.
     pub fn record_allowed(&mut self, number: u64, current: CurrentCall) {
-        self.unreported = if current.same_tool {
-            self.unreported.saturating_add(1)
-        } else {
-            1
-        };
         self.consecutive_repeats = if self.has_seen(current.call) {
             self.consecutive_repeats.saturating_add(1)
         } else {
@@ -305,7 +281,7 @@ impl LoopState {
     /// Records a denial by a loop detector, and resets the history and the counters.
     ///
     /// The denied call remains blocked until a different call has run. `is_loop` is true if the
-    /// denial was for repetition, and false if it was for failures or unreported outcomes. If it is
+    /// denial was for repetition, and false if it was for failures. If it is
     /// true, the preceding calls are blocked too.
     pub fn record_denial(&mut self, current: CurrentCall, is_loop: bool) {
         self.denials = self.denials.saturating_add(1);
@@ -320,13 +296,12 @@ impl LoopState {
         let excess = self.blocked_fingerprints.len().saturating_sub(LOOP_WINDOW);
         self.blocked_fingerprints.drain(..excess);
         self.history.clear();
-        (self.consecutive_repeats, self.unreported, self.failures) = (0, 0, 0);
+        (self.consecutive_repeats, self.failures) = (0, 0);
     }
 
     /// Removes the call with this number from the history, because its tool paused or never
     /// started.
     pub fn forget_call(&mut self, number: u64) {
-        self.unreported = 0;
         if let Some(index) = self.history.iter().position(|past| past.number == number) {
             // The count covers the latest calls, so it includes this one only if it is among them.
             let later_calls = self.history.len().saturating_sub(index.saturating_add(1));
@@ -339,7 +314,6 @@ impl LoopState {
 
     /// Records the final outcome of the call with this number.
     pub fn record_outcome(&mut self, number: u64, failed: bool, result: Option<Digest>) {
-        self.unreported = 0;
         let Some(past) = self.history.iter_mut().find(|past| past.number == number) else {
             return;
         };
@@ -362,7 +336,7 @@ fn is_repeated(earlier: &PastCall, later: &PastCall, result_aware: bool) -> bool
 }
 
 /// Returns the last `count` items, or all items if there are fewer.
-pub(super) fn last_n<T>(items: &[T], count: usize) -> &[T] {
+fn last_n<T>(items: &[T], count: usize) -> &[T] {
     items.get(items.len().saturating_sub(count)..).unwrap_or_default()
 }
 

@@ -29,21 +29,6 @@ pub(crate) fn canonical_float(text: &str) -> Option<String> {
     Some(format!("{mantissa}e{sign}{:02}", exponent.unsigned_abs()))
 }
 
-/// Maps a JSON number to an integer that has the same sort order as the number's double.
-///
-/// Integers above 2^53 that round to the same double have the same key. Returns `None` if the
-/// number overflows a double.
-pub(crate) fn sort_key(text: &str) -> Option<i64> {
-    let value: f64 = text.parse().ok()?;
-    // Adding 0.0 turns -0.0 into 0.0, so both zeros have the same key.
-    let bits = (value + 0.0).to_bits().cast_signed();
-    // The bits of a positive double sort like its value. A negative double stores a sign and a
-    // magnitude, so its key is the negated magnitude.
-    value
-        .is_finite()
-        .then_some(if bits < 0 { i64::MIN - bits } else { bits })
-}
-
 /// Converts a JSON number to billionths (nano-dollars or parts per billion), rounding to the
 /// nearest value and saturating on overflow. Returns `None` if `text` is not a number.
 pub fn billionths(text: &str) -> Option<NanoUsd> {

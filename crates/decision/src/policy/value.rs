@@ -1,4 +1,4 @@
-//! The values that predicates and expressions operate on.
+//! The values that expressions operate on.
 //!
 //! Values of different types are neither equal nor unequal: the comparison fails, and the call is
 //! denied. An agent therefore cannot bypass a rule about the number `100` by sending the string
@@ -140,13 +140,6 @@ impl<'a> Operand<'a> {
             Self::Null => Some(None),
             _ => None,
         }
-    }
-
-    /// Looks up a path of nested keys, with the same results as `field`.
-    pub fn find(self, keys: &[String]) -> Option<Option<Self>> {
-        keys.iter().try_fold(Some(self), |current, key| {
-            current.map_or(Some(None), |current| current.field(key))
-        })
     }
 
     /// Returns the fuel needed to create, copy or compare this value. The amounts are rough

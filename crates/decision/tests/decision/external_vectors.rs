@@ -13,7 +13,7 @@ use std::io::Read as _;
 use std::path::Path;
 
 use haltgate_conformance::Check;
-use haltgate_decision::breaker::settings_and_detectors::{Breakers, Candidate, Outcome, RecentCall, Storm};
+use haltgate_decision::breaker::settings_and_detectors::{Breakers, Candidate, RecentCall};
 use haltgate_decision::params::json::Value;
 use haltgate_decision::params::{canonical_json, inspect};
 use haltgate_decision::value::id::ToolName;
@@ -73,17 +73,7 @@ fn check_sequence(case: &Value<'_>) -> usize {
     let config = case.field("config").expect("missing field `config`");
     let loop_threshold: u32 = number(config, "loop_threshold");
     let budget: NanoUsd = number(config, "budget_usd");
-    let breakers = Breakers {
-        storm: Some(Storm {
-            calls: number(config, "max_calls_per_tool"),
-            window: number(config, "window"),
-            progress_aware: config.field("progress_aware") == Some(&Value::Bool(true)),
-            successes: 2,
-            ..Storm::default()
-        }),
-        ..Breakers::off()
-    };
-    assert_eq!(breakers.check(), Ok(()));
+    let breakers = Breakers::off();
     let allowed: Vec<ToolPattern> = items(config, "allowed_tools")
         .iter()
         .map(|tool| {
@@ -98,7 +88,6 @@ fn check_sequence(case: &Value<'_>) -> usize {
         let candidate = Candidate {
             tool: &current.tool,
             digest: current.digest,
-            numbers: &current.numbers,
         };
         if !recent.last().is_some_and(|last| candidate.is_same(last)) {
             consecutive = 0;
@@ -116,7 +105,6 @@ fn check_sequence(case: &Value<'_>) -> usize {
             // AgentBrake's threshold includes the current call, but `repeats` counts only earlier
             // calls.
             ("loop", repeats >= loop_threshold - 1),
-            ("retry_storm", breakers.retry_storm(&recent, &candidate)),
             ("budget", spent > budget),
         ];
         let expected = step.field("expect").expect("missing field `expect`");
@@ -129,8 +117,6 @@ fn check_sequence(case: &Value<'_>) -> usize {
         }
         consecutive += 1;
         recent.push(current);
-        let keep = recent.len().saturating_sub(breakers.recent_needed());
-        recent.drain(..keep);
     }
     items(case, "steps").len()
 }
@@ -142,13 +128,7 @@ fn call(step: &Value<'_>) -> RecentCall {
     RecentCall {
         tool: ToolName::parse(text(step, "name")).expect("invalid tool name"),
         digest: inspected.digest,
-        outcome: match text(step, "outcome") {
-            "ok" => Outcome::Succeeded,
-            "error" => Outcome::Failed,
-            _ => Outcome::Pending,
-        },
         result: None,
-        numbers: inspected.numbers(&[]),
     }
 }
 

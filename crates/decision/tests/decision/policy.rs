@@ -1,74 +1,28 @@
-//! Tests policy rules: each predicate at its boundaries, validation, and general properties.
+//! Tests policy rules: each condition at its boundaries, validation, and general properties.
 //!
-//! A policy rule matches a tool call by its tool, its tags and predicates on its arguments. The
+//! A policy rule matches a tool call by its tool and by conditions on its arguments and tags. The
 //! rule's effect denies the call, requires approval for it (`Ask`) or raises its cost. A rule that
 //! cannot be evaluated denies the call under the reserved rule ID `error`.
 
 use std::collections::BTreeMap;
 
 use haltgate_decision::params::json::Value;
-use haltgate_decision::policy::{
-    CallInput, Decimal, Effect, Matched, Predicate, Rule, RuleListError, Scalar, TagTest, Test, check_rules,
-    evaluate,
-};
+use haltgate_decision::policy::{CallInput, Decimal, Effect, Expr, Matched, Rule, RuleListError, check_rules, evaluate};
 use haltgate_decision::value::id::{RuleId, ToolName};
 use haltgate_decision::value::money::NanoUsd;
-use haltgate_decision::value::wildcard_pattern::{Pattern, ToolPattern};
+use haltgate_decision::value::wildcard_pattern::ToolPattern;
 use haltgate_decision::verdict::Reason;
 use proptest::prelude::*;
 
-/// Parses a predicate from a `/`-separated key path, an operator and an optional JSON operand.
-fn predicate(text: &str) -> Predicate {
-    let mut words = text.splitn(3, ' ');
-    let path = words.next().unwrap().split('/').map(str::to_owned).collect();
-    let operator = words.next().unwrap();
-    let value = Value::parse(words.next().unwrap_or("null").as_bytes(), 2).unwrap();
-    let scalars = || value.as_array().unwrap().iter().map(scalar).collect();
-    let test = match operator {
-        "exists" => Test::Exists,
-        "absent" => Test::Absent,
-        "=" => Test::Equals(scalar(&value)),
-        "!=" => Test::NotEquals(scalar(&value)),
-        "in" => Test::OneOf(scalars()),
-        "not-in" => Test::NoneOf(scalars()),
-        "<" => Test::LessThan(decimal(&value)),
-        "<=" => Test::AtMost(decimal(&value)),
-        ">" => Test::GreaterThan(decimal(&value)),
-        ">=" => Test::AtLeast(decimal(&value)),
-        "like" => Test::Matches(Pattern::parse(value.as_str().unwrap()).unwrap()),
-        "unlike" => Test::NotMatches(Pattern::parse(value.as_str().unwrap()).unwrap()),
-        "longer" => Test::LongerThan(decimal(&value).as_str().parse().unwrap()),
-        other => panic!("{other}"),
-    };
-    Predicate { path, test }
-}
-
-fn scalar(value: &Value<'_>) -> Scalar {
-    match value {
-        Value::Null => Scalar::Null,
-        Value::Bool(boolean) => Scalar::Bool(*boolean),
-        Value::Number(_) => Scalar::Number(decimal(value)),
-        Value::String(text) => Scalar::Text(text.clone().into_owned()),
-        other => panic!("{other:?}"),
-    }
-}
-
-fn decimal(value: &Value<'_>) -> Decimal {
-    match value {
-        Value::Number(text) => Decimal::parse(text).unwrap(),
-        other => panic!("{other:?}"),
-    }
-}
-
-fn rule(id: &str, when: &[&str], effect: Effect) -> Rule {
+fn rule(id: &str, conditions: &[&str], effect: Effect) -> Rule {
     Rule {
-        when: when.iter().map(|text| predicate(text)).collect(),
+        expr: (!conditions.is_empty()).then(|| Expr::parse(&conditions.join(" && ")).unwrap()),
         ..Rule::new(RuleId::parse(id).unwrap(), effect)
     }
 }
 
-fn deny(id: &str, when: &[&str]) -> Rule {
-    rule(id, when, Effect::Deny { trips: false })
+fn deny(id: &str, conditions: &[&str]) -> Rule {
+    rule(id, conditions, Effect::Deny { trips: false })
 }
 
 /// Evaluates rules for a call to `pay` without tags. An empty `params` means no arguments.
@@ -91,99 +45,99 @@ fn denied(matched: &Matched) -> String {
     })
 }
 
-/// Columns: predicate | arguments | expected result (`hit`, `missed` or `error`).
-const PREDICATES: &str = r#"
-a exists                | {"a":1}                    | hit
-a exists                | {"a":null}                 | hit
-a exists                | {"A":1}                    | missed
-a/b exists              | {"a":{"b":0}}              | hit
-a/b exists              | {"a":{}}                   | missed
-a/b exists              | {}                         | missed
-a/b exists              | {"a":null}                 | missed
-a/b exists              | {"a":[{"b":1}]}            | error
-a/b exists              | {"a":"{\"b\":1}"}          | error
-a/b exists              | {"a/b":1}                  | missed
-a absent                | {}                         | hit
-a absent                | {"a":null}                 | missed
-a/b absent              | {"a":[1]}                  | error
-a = "x"                 | {"a":"x"}                  | hit
-a = "x"                 | {"a":"\u0078"}             | hit
-a = "x"                 | {"a":"X"}                  | missed
-a = "x"                 | {"a":"x "}                 | missed
-a = "x"                 | {"a":["x"]}                | error
-a = "x"                 | {"a":null}                 | error
-a = "x"                 | {}                         | error
-a = 100                 | {"a":100}                  | hit
-a = 100                 | {"a":1e2}                  | hit
-a = 100                 | {"a":100.00}               | hit
-a = 100                 | {"a":100.000000000000000001} | hit
-a = 100                 | {"a":101}                  | missed
-a = 100                 | {"a":"100"}                | error
-a = 0                   | {"a":-0.0}                 | hit
-a = true                | {"a":true}                 | hit
-a = true                | {"a":false}                | missed
-a = true                | {"a":1}                    | error
-a = null                | {"a":null}                 | hit
-a = null                | {"a":{}}                   | missed
-a = null                | {}                         | error
-a != "x"                | {"a":"y"}                  | hit
-a != "x"                | {"a":"x"}                  | missed
-a != "x"                | {"a":1}                    | error
-a != null               | {"a":[]}                   | hit
-a in ["x","y"]          | {"a":"y"}                  | hit
-a in ["x","y"]          | {"a":"z"}                  | missed
-a in ["x",2]            | {"a":2.0}                  | hit
-a in ["x","y"]          | {"a":1}                    | error
-a in ["x",null]         | {"a":null}                 | hit
-a in ["x",null]         | {"a":1}                    | error
-a in ["x"]              | {}                         | error
-a not-in ["x","y"]      | {"a":"z"}                  | hit
-a not-in ["x","y"]      | {"a":"x"}                  | missed
-a not-in ["x","y"]      | {"a":["z"]}                | error
-a < 10                  | {"a":9.999}                | hit
-a < 10                  | {"a":10}                   | missed
-a < 10                  | {"a":-1e300}               | hit
-a < 10                  | {"a":"9"}                  | error
-a <= 10                 | {"a":10.0}                 | hit
-a <= 10                 | {"a":11}                   | missed
-a <= 0.1                | {"a":0.1000000000000000055} | hit
-a <= 10                 | {}                         | error
-a > 100                 | {"a":100.5}                | hit
-a > 100                 | {"a":1e3}                  | hit
-a > 100                 | {"a":100}                  | missed
-a > 100                 | {"a":-101}                 | missed
-a > 100                 | {"a":true}                 | error
-a > 100                 | {"a":{"x":101}}            | error
-a > -2                  | {"a":-1.5}                 | hit
-a > -2                  | {"a":-2.5}                 | missed
-a > 9007199254740992    | {"a":9007199254740993}     | hit
-a > 9007199254740993    | {"a":9007199254740992}     | missed
-a > 1e300               | {"a":99999999999999999999} | missed
-a > 0                   | {"a":1e-320}               | hit
-a > 0                   | {"a":1e-99999999999999999999} | missed
-a >= 0.5                | {"a":0.5}                  | hit
-a >= 0.5                | {"a":0.05}                 | missed
-a >= 0.5                | {"a":null}                 | error
-a like "/etc/*"         | {"a":"/etc/passwd"}        | hit
-a like "/etc/*"         | {"a":"/tmp/etc/x"}         | missed
-a like "*rm -rf*"       | {"a":"sudo rm -rf /"}      | hit
-a like "*"              | {"a":""}                   | hit
-a like "*"              | {"a":7}                    | error
-a unlike "https://*"    | {"a":"http://x"}           | hit
-a unlike "https://*"    | {"a":"https://x"}          | missed
-a unlike "https://*"    | {"a":["https://x"]}        | error
-a unlike "https://*"    | {}                         | error
-a longer 2              | {"a":"äöü"}                | hit
-a longer 2              | {"a":"äö"}                 | missed
-a longer 2              | {"a":[1,2,3]}              | hit
-a longer 2              | {"a":[]}                   | missed
-a longer 2              | {"a":333}                  | error
+/// Columns: condition | arguments | expected result (`hit`, `missed` or `error`).
+const CONDITIONS: &str = r#"
+has(args.a)                    | {"a":1}                    | hit
+has(args.a)                    | {"a":null}                 | hit
+has(args.a)                    | {"A":1}                    | error
+has(args.a) && has(args.a.b)   | {"a":{"b":0}}              | hit
+has(args.a) && has(args.a.b)   | {"a":{}}                   | missed
+has(args.a) && has(args.a.b)   | {}                         | missed
+has(args.a) && has(args.a.b)   | {"a":null}                 | missed
+has(args.a) && has(args.a.b)   | {"a":[{"b":1}]}            | error
+has(args.a) && has(args.a.b)   | {"a":"{\"b\":1}"}          | error
+has(args.a) && has(args.a.b)   | {"a/b":1}                  | missed
+!has(args.a)                   | {}                         | hit
+!has(args.a)                   | {"a":null}                 | missed
+!has(args.a.b)                 | {"a":[1]}                  | error
+args.a == 'x'                  | {"a":"x"}                  | hit
+args.a == 'x'                  | {"a":"\u0078"}             | hit
+args.a == 'x'                  | {"a":"X"}                  | missed
+args.a == 'x'                  | {"a":"x "}                 | missed
+args.a == 'x'                  | {"a":["x"]}                | error
+args.a == 'x'                  | {"a":null}                 | missed
+args.a == 'x'                  | {}                         | error
+args.a == 100                  | {"a":100}                  | hit
+args.a == 100                  | {"a":1e2}                  | hit
+args.a == 100                  | {"a":100.00}               | hit
+args.a == 100                  | {"a":100.000000000000000001} | hit
+args.a == 100                  | {"a":101}                  | missed
+args.a == 100                  | {"a":"100"}                | error
+args.a == 0                    | {"a":-0.0}                 | hit
+args.a == true                 | {"a":true}                 | hit
+args.a == true                 | {"a":false}                | missed
+args.a == true                 | {"a":1}                    | error
+args.a == null                 | {"a":null}                 | hit
+args.a == null                 | {"a":{}}                   | missed
+args.a == null                 | {}                         | error
+args.a != 'x'                  | {"a":"y"}                  | hit
+args.a != 'x'                  | {"a":"x"}                  | missed
+args.a != 'x'                  | {"a":1}                    | error
+args.a != null                 | {"a":[]}                   | hit
+args.a in ['x','y']            | {"a":"y"}                  | hit
+args.a in ['x','y']            | {"a":"z"}                  | missed
+args.a in ['x',2]              | {"a":2.0}                  | hit
+args.a in ['x','y']            | {"a":1}                    | error
+args.a in ['x',null]           | {"a":null}                 | hit
+args.a in ['x',null]           | {"a":1}                    | error
+args.a in ['x']                | {}                         | error
+!(args.a in ['x','y'])         | {"a":"z"}                  | hit
+!(args.a in ['x','y'])         | {"a":"x"}                  | missed
+!(args.a in ['x','y'])         | {"a":["z"]}                | error
+args.a < 10                    | {"a":9.999}                | hit
+args.a < 10                    | {"a":10}                   | missed
+args.a < 10                    | {"a":-1e300}               | hit
+args.a < 10                    | {"a":"9"}                  | error
+args.a <= 10                   | {"a":10.0}                 | hit
+args.a <= 10                   | {"a":11}                   | missed
+args.a <= 0.1                  | {"a":0.1000000000000000055} | hit
+args.a <= 10                   | {}                         | error
+args.a > 100                   | {"a":100.5}                | hit
+args.a > 100                   | {"a":1e3}                  | hit
+args.a > 100                   | {"a":100}                  | missed
+args.a > 100                   | {"a":-101}                 | missed
+args.a > 100                   | {"a":true}                 | error
+args.a > 100                   | {"a":{"x":101}}            | error
+args.a > -2                    | {"a":-1.5}                 | hit
+args.a > -2                    | {"a":-2.5}                 | missed
+args.a > 9007199254740992      | {"a":9007199254740993}     | hit
+args.a > 9007199254740993      | {"a":9007199254740992}     | missed
+args.a > 1e300                 | {"a":99999999999999999999} | missed
+args.a > 0                     | {"a":1e-320}               | hit
+args.a > 0                     | {"a":1e-99999999999999999999} | missed
+args.a >= 0.5                  | {"a":0.5}                  | hit
+args.a >= 0.5                  | {"a":0.05}                 | missed
+args.a >= 0.5                  | {"a":null}                 | error
+glob(args.a, '/etc/*')         | {"a":"/etc/passwd"}        | hit
+glob(args.a, '/etc/*')         | {"a":"/tmp/etc/x"}         | missed
+glob(args.a, '*rm -rf*')       | {"a":"sudo rm -rf /"}      | hit
+glob(args.a, '*')              | {"a":""}                   | hit
+glob(args.a, '*')              | {"a":7}                    | error
+!glob(args.a, 'https://*')     | {"a":"http://x"}           | hit
+!glob(args.a, 'https://*')     | {"a":"https://x"}          | missed
+!glob(args.a, 'https://*')     | {"a":["https://x"]}        | error
+!glob(args.a, 'https://*')     | {}                         | error
+size(args.a) > 2               | {"a":"äöü"}                | hit
+size(args.a) > 2               | {"a":"äö"}                 | missed
+size(args.a) > 2               | {"a":[1,2,3]}              | hit
+size(args.a) > 2               | {"a":[]}                   | missed
+size(args.a) > 2               | {"a":333}                  | error
 "#;
 
 #[test]
-fn predicates_match_miss_or_fail_closed() {
+fn conditions_match_miss_or_fail_closed() {
     let mut rows = 0;
-    for row in PREDICATES.lines().filter(|row| !row.is_empty()) {
+    for row in CONDITIONS.lines().filter(|row| !row.is_empty()) {
         let fields: Vec<_> = row.split(" | ").map(str::trim).collect();
         let [test, params, expected] = fields[..] else {
             panic!("{row}")
@@ -208,23 +162,23 @@ fn predicates_match_miss_or_fail_closed() {
 }
 
 #[test]
-fn evaluation_stops_at_the_first_false_predicate() {
-    let guarded = ["amount exists", "amount > 100"];
-    // Columns: predicates of the rule `r`, arguments, ID of the denying rule.
+fn false_condition_hides_errors_in_the_others() {
+    let guarded = ["has(args.amount)", "args.amount > 100"];
+    // Columns: conditions of the rule `r`, arguments, ID of the denying rule.
     let rows: [(&[&str], &str, &str); 7] = [
         (&guarded, r#"{"amount":101}"#, "r"),
         (&guarded, r#"{"amount":100}"#, ""),
         (&guarded, "{}", ""),
-        (&["amount > 100"], "{}", "error"),
-        (&["amount > 100", "amount exists"], "{}", "error"),
+        (&["args.amount > 100"], "{}", "error"),
+        (&["args.amount > 100", "has(args.amount)"], "{}", ""),
         (&guarded, r#"{"amount":"101"}"#, "error"),
-        (&["to = \"x\"", "amount > 100"], r#"{"to":"y","amount":[]}"#, ""),
+        (&["args.to == 'x'", "args.amount > 100"], r#"{"to":"y","amount":[]}"#, ""),
     ];
-    for (when, params, expected) in rows {
+    for (conditions, params, expected) in rows {
         assert_eq!(
-            denied(&evaluate_rules(&[deny("r", when)], params)),
+            denied(&evaluate_rules(&[deny("r", conditions)], params)),
             expected,
-            "{when:?} {params}"
+            "{conditions:?} {params}"
         );
     }
 }
@@ -246,9 +200,9 @@ fn effects_of_all_rules_are_combined() {
         ),
         (vec![deny("a", &[]), deny("b", &[])], "a", None, None),
         (vec![deny("a", &[]), trips("b"), trips("c")], "b!", None, None),
-        (vec![trips("a"), deny("b", &["x > 1"])], "a!", None, None),
-        (vec![deny("a", &["x > 1"]), deny("b", &[])], "error", None, None),
-        (vec![deny("a", &["x > 1"]), trips("b")], "b!", None, None),
+        (vec![trips("a"), deny("b", &["args.x > 1"])], "a!", None, None),
+        (vec![deny("a", &["args.x > 1"]), deny("b", &[])], "error", None, None),
+        (vec![deny("a", &["args.x > 1"]), trips("b")], "b!", None, None),
         (
             vec![require_approval("a"), deny("b", &[]), cost("c", 1)],
             "b",
@@ -274,17 +228,14 @@ fn effects_of_all_rules_are_combined() {
 }
 
 #[test]
-fn predicates_require_arguments_only_if_tool_and_tags_match() {
-    let mut other_tool = deny("r", &["a exists"]);
+fn conditions_require_arguments_only_if_the_tool_matches() {
+    let mut other_tool = deny("r", &["has(args.a)"]);
     other_tool.tools = vec![ToolPattern::parse("read_*").unwrap()];
-    let mut tagged = deny("r", &["a exists"]);
-    tagged.tags = vec![tag("env", "prod", false)];
     // The call has no arguments. Columns: rule, whether arguments are needed, denying rule.
     let rows = [
-        (deny("r", &["a exists"]), true, ""),
+        (deny("r", &["has(args.a)"]), true, ""),
         (deny("r", &[]), false, "r"),
         (other_tool, false, ""),
-        (tagged, false, ""),
     ];
     for (rule, needed, expected) in rows {
         let matched = evaluate_rules(&[rule], "");
@@ -295,43 +246,34 @@ fn predicates_require_arguments_only_if_tool_and_tags_match() {
     }
 }
 
-fn tag(key: &str, pattern: &str, match_if_missing: bool) -> TagTest {
-    TagTest {
-        key: key.to_owned(),
-        pattern: Pattern::parse(pattern).unwrap(),
-        match_if_missing,
-    }
-}
-
 #[test]
-fn missing_tag_matches_only_with_match_if_missing() {
-    let prod = || tag("env", "prod*", false);
-    let prod_or_none = || tag("env", "prod*", true);
+fn tags_are_tested_without_arguments() {
+    let prod = "has(tags.env) && glob(tags.env, 'prod*')";
+    let prod_or_none = "!has(tags.env) || glob(tags.env, 'prod*')";
     // Columns: tag tests, the call's tags, denied.
     let rows = [
-        (vec![prod()], vec![("env", "prod-eu")], true),
-        (vec![prod()], vec![("env", "dev")], false),
-        (vec![prod()], vec![], false),
-        (vec![prod_or_none()], vec![("env", "prod")], true),
-        (vec![prod_or_none()], vec![], true),
-        (vec![prod_or_none()], vec![("env", "dev")], false),
-        (vec![prod_or_none()], vec![("ENV", "dev")], true),
-        (vec![prod_or_none()], vec![("env", "")], false),
+        (vec![prod], vec![("env", "prod-eu")], true),
+        (vec![prod], vec![("env", "dev")], false),
+        (vec![prod], vec![], false),
+        (vec![prod_or_none], vec![("env", "prod")], true),
+        (vec![prod_or_none], vec![], true),
+        (vec![prod_or_none], vec![("env", "dev")], false),
+        (vec![prod_or_none], vec![("ENV", "dev")], true),
+        (vec![prod_or_none], vec![("env", "")], false),
         (
-            vec![prod(), tag("team", "*", false)],
+            vec![prod, "has(tags.team)"],
             vec![("env", "prod")],
             false,
         ),
         (
-            vec![prod(), tag("team", "*", false)],
+            vec![prod, "has(tags.team)"],
             vec![("env", "prod"), ("team", "")],
             true,
         ),
     ];
     let tool = ToolName::parse("pay").unwrap();
     for (tests, tags, expected) in rows {
-        let mut rule = deny("r", &[]);
-        rule.tags = tests;
+        let rule = deny("r", &tests);
         let tags = tags
             .iter()
             .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
@@ -380,26 +322,7 @@ fn invalid_rule_ids_and_numbers_are_rejected() {
 
 #[test]
 fn validation_names_the_invalid_field() {
-    let long = "a".repeat(257);
-    let when = |test: Test| Rule {
-        when: vec![
-            predicate("a exists"),
-            Predicate {
-                path: vec!["a".to_owned()],
-                test,
-            },
-        ],
-        ..deny("r", &[])
-    };
-    let path = |path: Vec<String>| Rule {
-        when: vec![Predicate {
-            path,
-            test: Test::Exists,
-        }],
-        ..deny("r", &[])
-    };
-    let text = || Scalar::Text(long.clone());
-    let valid = deny("r", &["a/b/c/d/e/f/g/h exists"]);
+    let valid = deny("r", &["has(args.a)"]);
     let rows = [
         (
             deny("error", &[]),
@@ -411,53 +334,6 @@ fn validation_names_the_invalid_field() {
                 ..valid.clone()
             },
             "rule r: tools must have at most 64 patterns",
-        ),
-        (
-            Rule {
-                tags: vec![tag("a", "*", false); 17],
-                ..valid.clone()
-            },
-            "rule r: tags must have at most 16 tests",
-        ),
-        (
-            Rule {
-                tags: vec![tag("", "*", false)],
-                ..valid.clone()
-            },
-            "rule r: tags must have keys of 1 to 256 bytes",
-        ),
-        (
-            deny("r", &["a exists"; 17]),
-            "rule r: when must have at most 16 predicates",
-        ),
-        (path(vec![]), "rule r: when[0].path must have 1 to 8 keys"),
-        (
-            path(vec!["a".to_owned(); 9]),
-            "rule r: when[0].path must have 1 to 8 keys",
-        ),
-        (
-            path(vec![long.clone()]),
-            "rule r: when[0].path must have keys of at most 256 bytes",
-        ),
-        (
-            when(Test::Equals(text())),
-            "rule r: when[1].test must not contain a string longer than 256 bytes",
-        ),
-        (
-            when(Test::NotEquals(text())),
-            "rule r: when[1].test must not contain a string longer than 256 bytes",
-        ),
-        (
-            when(Test::OneOf(vec![])),
-            "rule r: when[1].test must have 1 to 64 values",
-        ),
-        (
-            when(Test::NoneOf(vec![Scalar::Null; 65])),
-            "rule r: when[1].test must have 1 to 64 values",
-        ),
-        (
-            when(Test::OneOf(vec![Scalar::Null, text()])),
-            "rule r: when[1].test must not contain a string longer than 256 bytes",
         ),
         (
             rule("r", &[], Effect::Cost(NanoUsd::ZERO)),
@@ -485,18 +361,13 @@ fn validation_names_the_invalid_field() {
 #[test]
 fn cbor_encoding_is_stable() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let mut full = rule(
-        "r",
-        &["a > 1.50", "b in [\"x\",true,null]"],
-        Effect::Deny { trips: true },
-    );
+    let mut full = rule("r", &[], Effect::Deny { trips: true });
     full.tools = vec![ToolPattern::parse("p*").unwrap()];
-    full.tags = vec![tag("env", "prod", true)];
     let bytes = minicbor::to_vec(&full).unwrap();
     assert_eq!(minicbor::decode::<Rule>(&bytes).unwrap(), full);
     assert_eq!(
         hex(&bytes),
-        "8561728162702a818363656e766470726f64f5828281616182088164312e353082816162820481838200816178820281f5820380820081f5"
+        "8361728162702a820081f5"
     );
     let matched = Matched {
         params_needed: true,
@@ -547,8 +418,8 @@ proptest! {
     fn decimal_comparison_agrees_with_integer_comparison(left in -1_000_000_i64..1_000_000, right in -1_000_000_i64..1_000_000, zeros in 0_usize..4) {
         let params = format!(r#"{{"a":{left}}}"#);
         let limit = format!("{right}.{}e0", "0".repeat(zeros + 1));
-        let hit = |operator: &str| !denied(&evaluate_rules(&[deny("r", &[&format!("a {operator} {limit}")])], &params)).is_empty();
-        prop_assert_eq!([hit("<"), hit("<="), hit(">"), hit(">="), hit("=")],
+        let hit = |operator: &str| !denied(&evaluate_rules(&[deny("r", &[&format!("args.a {operator} {limit}")])], &params)).is_empty();
+        prop_assert_eq!([hit("<"), hit("<="), hit(">"), hit(">="), hit("==")],
             [left < right, left <= right, left > right, left >= right, left == right]);
     }
 }
@@ -592,24 +463,21 @@ fn any_call() -> impl Strategy<Value = Call> {
 }
 
 fn any_rule() -> impl Strategy<Value = Rule> {
-    let predicates = proptest::sample::select(vec![
-        "a exists",
-        "b absent",
-        "a = 1",
-        "a != \"x\"",
-        "a in [1,\"x\"]",
-        "a not-in [null,\"x\"]",
-        "a < 2",
-        "b/a >= 2.5",
-        "a like \"*x\"",
-        "a unlike \"y*\"",
-        "b longer 0",
+    let conditions = proptest::sample::select(vec![
+        "has(args.a)",
+        "!has(args.b)",
+        "args.a == 1",
+        "args.a != 'x'",
+        "args.a in [1,'x']",
+        "!(args.a in [null,'x'])",
+        "args.a < 2",
+        "args.b.a >= 2.5",
+        "glob(args.a, '*x')",
+        "!glob(args.a, 'y*')",
+        "size(args.b) > 0",
+        "has(tags.a) && tags.a == 'x'",
     ]);
     let tools = proptest::collection::vec(proptest::sample::select(vec!["pay", "*", "r*"]), 0..2);
-    let tags = proptest::collection::vec(
-        ("[ab]", proptest::sample::select(vec!["x", "*"]), any::<bool>()),
-        0..2,
-    );
     let effect = prop_oneof![
         any::<bool>().prop_map(|trips| Effect::Deny { trips }),
         Just(Effect::Ask),
@@ -618,19 +486,14 @@ fn any_rule() -> impl Strategy<Value = Rule> {
     (
         "[a-z]{1,3}",
         tools,
-        tags,
-        proptest::collection::vec(predicates, 0..3),
+        proptest::collection::vec(conditions, 0..3),
         effect,
     )
-        .prop_map(|(id, tools, tags, when, effect)| Rule {
+        .prop_map(|(id, tools, conditions, effect)| Rule {
             tools: tools
                 .iter()
                 .map(|text| ToolPattern::parse(text).unwrap())
                 .collect(),
-            tags: tags
-                .iter()
-                .map(|(key, pattern, match_if_missing)| tag(key, pattern, *match_if_missing))
-                .collect(),
-            ..rule(&id, &when, effect)
+            ..rule(&id, &conditions, effect)
         })
 }

@@ -72,8 +72,8 @@ fn errors_name_the_invalid_key() {
             "limits.connections",
         ),
         (
-            format!("{MINIMAL}\n[limits]\nmessage_bytes = 10"),
-            "limits.message_bytes",
+            format!("{MINIMAL}\n[limits]\nconnections = 10"),
+            "limits.connections",
         ),
         (
             format!("{MINIMAL}\n[limits]\ndeadline_ms = 0"),
@@ -136,8 +136,8 @@ fn errors_name_the_invalid_key() {
             "window_duration_s",
         ),
         (
-            format!("{MINIMAL}\n[guard.breakers]\nstorm_calls = 5\nstorm_window = 65"),
-            "breakers.storm_window",
+            format!("{MINIMAL}\n[guard.breakers]\nname_streak = 65"),
+            "breakers.name_streak",
         ),
         (
             format!("{MINIMAL}\n[[guard.rules]]\nid = \"error\""),
@@ -212,8 +212,8 @@ fn environment_overrides_file() {
     assert_eq!(guard.allowed_tools.map(|tools| tools.len()), Some(1));
     let defaults = haltgate_state_machine::Guard::default().breakers;
     assert_eq!(
-        (guard.breakers.name_streak, guard.breakers.storm),
-        (Some(20), defaults.storm)
+        (guard.breakers.name_streak, guard.breakers.loops),
+        (Some(20), defaults.loops)
     );
     let rows = [
         ("HALTGATE_NODE_IDD", "7", "HALTGATE_NODE_IDD"),

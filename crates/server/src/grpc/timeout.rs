@@ -5,15 +5,17 @@ use std::time::Duration;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
+use crate::config::DEADLINE_MAX_MS;
+
 /// Returns the timeout of the request that has this metadata.
-pub fn request_timeout(metadata: &MetadataMap, default_ms: u64, max_ms: u64) -> Duration {
-    handler_timeout(grpc_timeout(metadata.as_ref()), default_ms, max_ms)
+pub fn request_timeout(metadata: &MetadataMap, default_ms: u64) -> Duration {
+    handler_timeout(grpc_timeout(metadata.as_ref()), default_ms)
 }
 
 /// Returns the time that a handler may take. The client's timeout is capped, and shortened slightly
 /// so that the response can still reach it. Without one, the default applies.
-pub fn handler_timeout(requested: Option<Duration>, default_ms: u64, max_ms: u64) -> Duration {
-    let max = Duration::from_millis(max_ms);
+pub fn handler_timeout(requested: Option<Duration>, default_ms: u64) -> Duration {
+    let max = Duration::from_millis(DEADLINE_MAX_MS);
     match requested {
         Some(requested) => {
             let margin = (requested / 10).min(Duration::from_millis(10));
@@ -73,7 +75,7 @@ mod tests {
             if let Some(header) = header {
                 metadata.insert("grpc-timeout", header.parse().unwrap());
             }
-            assert_eq!(request_timeout(&metadata, 2_000, 60_000), expected, "{header:?}");
+            assert_eq!(request_timeout(&metadata, 2_000), expected, "{header:?}");
         }
     }
 }

@@ -15,15 +15,15 @@ use std::fs;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
-use haltgate_wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_client::AuditClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::cluster_client::ClusterClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_client::AuditClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
@@ -31,6 +31,7 @@ use tonic::transport::Channel;
 use tonic::{Code as GrpcCode, Status};
 
 use crate::fixture::{Authority, BoxError, CertifiedKey, TestNode, call, install_certificate};
+use crate::multiplex::multiplexed;
 
 const AGENT: &str = "org/acme/agent/bot-1";
 const AUDITOR: &str = "org/acme/auditor/ayo";
@@ -42,9 +43,10 @@ type ResponseStream = Pin<Box<dyn Stream<Item = Result<(), Status>> + Send>>;
 async fn create_pending_call(node: &TestNode, session: &str) -> Result<String, BoxError> {
     let require_approval = shackle::GuardConfig {
         pause_scope: Some(shackle::PauseScope::Call.into()),
-        tool_overrides: vec![shackle::ToolOverride {
-            tool: "pay".to_owned(),
-            ask: true,
+        rules: vec![shackle::Rule {
+            id: "pay".to_owned(),
+            tools: vec!["pay".to_owned()],
+            effect: shackle::RuleEffect::Ask.into(),
             ..Default::default()
         }],
         ..Default::default()
@@ -95,7 +97,7 @@ async fn node_warns_before_its_certificate_expires() {
     node.stop().await;
 }
 
-/// Opens every streaming RPC, using `issue` to get a certificate for each identity. `PreExecStream`
+/// Opens every streaming RPC, using `issue` to get a certificate for each identity. `Multiplex`
 /// is opened twice: one stream sends requests continuously, and the other is idle.
 async fn streams(
     node: &TestNode,
@@ -116,7 +118,7 @@ async fn streams(
     let session_id = session.to_owned();
     tokio::spawn(async move {
         for number in 1_000.. {
-            if sender.send(call(&session_id, number)).await.is_err() {
+            if sender.send(multiplexed(call(&session_id, number))).await.is_err() {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -132,12 +134,12 @@ async fn streams(
     };
     Ok(vec![
         (
-            "PreExecStream",
-            erase_type(agent.pre_exec_stream(requests).await?.into_inner()),
+            "Multiplex",
+            erase_type(agent.multiplex(requests).await?.into_inner()),
         ),
         (
-            "PreExecStream, idle",
-            erase_type(agent.pre_exec_stream(tokio_stream::pending()).await?.into_inner()),
+            "Multiplex, idle",
+            erase_type(agent.multiplex(tokio_stream::pending()).await?.into_inner()),
         ),
         (
             "WaitApproval",

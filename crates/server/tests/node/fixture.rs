@@ -13,12 +13,12 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use haltgate_server::{Clock, Config, Running, SystemClock};
-use haltgate_wire::admin::budget::set_request;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::admin::budget::set_request;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::cluster_client::ClusterClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use rcgen::string::Ia5String;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
@@ -171,7 +171,7 @@ impl TestNode {
         fs::write(&file, text)?;
         let mut config = Config::load(&file)?;
         // A busy machine can exceed the default deadline. A request can still set a shorter one.
-        config.limits.deadline_ms = config.limits.deadline_max_ms;
+        config.limits.deadline_ms = 60_000;
         let node = Running::start_with_clock(config, clock).await?;
         let deadline = Instant::now() + Duration::from_secs(20);
         while !node.readiness_failures().is_empty() {

@@ -9,16 +9,16 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use haltgate_decision::NanoUsd;
-use haltgate_wire::guard_config;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::guard_config;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_check_request::Subject;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::sessions_client::SessionsClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::{Code, RpcError};
 use tonic::transport::Channel;
 
 use crate::fixture::{TestNode, call};
@@ -113,12 +113,12 @@ async fn checks_and_dry_runs_agree_with_real_verdicts() {
         id = "big"
         effect = "ask"
         tools = ["pay"]
-        when = [{ path = ["amount"], op = "greater_than", values = ["100"] }]
+        expr = "args.amount > 100"
         [[rules]]
         id = "expensive"
         effect = "cost"
         cost_usd = 0.5
-        tags = [{ key = "model", matches = "large*" }]
+        expr = "has(tags.model) && glob(tags.model, 'large*')"
         [[rules]]
         id = "no-db"
         effect = "deny"

@@ -3,8 +3,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
-use haltgate_wire::admin::approval::info_digest;
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_conversions::admin::approval::info_digest;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use serde_json::{Value, json};
 
 use crate::console::{Browser, get};
@@ -112,18 +112,12 @@ async fn invalid_message_and_misplaced_opt_out_are_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policy_error_names_the_rule_that_could_not_be_evaluated() {
     let mut agent = Agent::start().await;
-    for condition in [
-        "expr = 'args.amount > 100'",
-        "when = [{ path = ['amount'], op = 'greater_than', values = ['100'] }]",
-    ] {
-        let guard =
-            format!("rules = [{{ id = 'other', tools = ['rm'] }}, {{ id = 'large-refund', {condition} }}]");
-        agent.put_guard("org/acme", &guard).await.unwrap();
-        let denied = agent.call("run", "refund", json!({})).await;
-        assert_eq!(denied["reason"], "policy:error");
-        let expected = "The policy rule large-refund could not be evaluated";
-        assert!(text(&denied, "model_message").contains(expected), "{denied}");
-    }
+    let guard = "rules = [{ id = 'other', tools = ['rm'] }, { id = 'large-refund', expr = 'args.amount > 100' }]";
+    agent.put_guard("org/acme", guard).await.unwrap();
+    let denied = agent.call("run", "refund", json!({})).await;
+    assert_eq!(denied["reason"], "policy:error");
+    let expected = "The policy rule large-refund could not be evaluated";
+    assert!(text(&denied, "model_message").contains(expected), "{denied}");
     agent.node.stop().await;
 }
 

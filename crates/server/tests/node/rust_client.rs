@@ -10,12 +10,12 @@ use std::time::Duration;
 use haltgate_client::{ALREADY_ALLOWED, Call, Client, Credentials, GuardedSession, Registration, ToolOutput};
 use haltgate_decision::{DurationNs, NanoUsd, Timestamp};
 use haltgate_server::{Clock, SystemClock};
-use haltgate_wire::guard_config;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::guard_config;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;
@@ -205,7 +205,7 @@ async fn tags_and_labels_reach_the_rules_of_a_run_with_a_session_key() {
     let (node, root, key) = start_with_api_key().await;
     let rules = r#"
         rules = [
-            { id = "prod", effect = "deny", tags = [{ key = "env", matches = "prod" }] },
+            { id = "prod", effect = "deny", expr = "has(tags.env) && tags.env == 'prod'" },
             { id = "tainted", effect = "deny", given = { labels = [{ label = "untrusted" }] } },
         ]"#;
     let put = admin::GuardsPutRequest {

@@ -49,7 +49,7 @@ pub(super) fn missing_subjects(
 /// Returns whether a call with these rule results needs no approval.
 pub(super) fn needs_no_approval(path: &GuardPath, call: &PreExec, hits: &[Hits]) -> bool {
     call.params == Params::Inspectable
-        && path.effective().hitl_for(&call.tool) != HitlRule::Always
+        && path.effective().hitl != HitlRule::Always
         && path.guards().iter().zip(hits).all(|((_, guard), hits)| {
             guard.mode != Mode::Enforce || hits.effects(&guard.rules, true).approval_rule.is_none()
         })

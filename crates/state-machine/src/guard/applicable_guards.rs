@@ -214,9 +214,9 @@ impl GuardPath {
         self.in_mode(mode).filter_map(|guard| guard.rate)
     }
 
-    /// Iterates over the call windows of a tool, in the same way as [`rates`](Self::rates).
-    pub fn windows<'p>(&'p self, tool: &'p ToolName, mode: Mode) -> impl Iterator<Item = Window> + 'p {
-        self.in_mode(mode).flat_map(move |guard| guard.windows_for(tool))
+    /// Iterates over the call windows, in the same way as [`rates`](Self::rates).
+    pub fn windows(&self, mode: Mode) -> impl Iterator<Item = Window> {
+        self.in_mode(mode).filter_map(|guard| guard.window)
     }
 
     /// Iterates over the enforced guards. `Mode::Observe` includes those in observe mode.

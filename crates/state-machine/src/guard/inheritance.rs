@@ -31,12 +31,9 @@ const OWN_BALANCE: SettingSet = SettingSet::of(&[Setting::budget, Setting::budge
 /// The detectors from which `polling_tools` exempts a tool.
 const LOOP_DETECTORS: SettingSet = SettingSet::of(&[
     Setting::name_streak,
-    Setting::storm,
-    Setting::cycle,
     Setting::repeats,
     Setting::max_repeats_same_result,
     Setting::max_repeats_any_result,
-    Setting::unreported_streak_threshold,
     Setting::failure_excess_threshold,
 ]);
 
@@ -163,7 +160,6 @@ pub(super) fn limits_loops(guard: &SharedGuard) -> bool {
 pub(super) fn conversation_settings() -> SettingSet {
     LOOP_DETECTORS.union(SettingSet::of(&[
         Setting::max_repeat_calls,
-        Setting::tool_limits,
         Setting::error_amplification,
         Setting::result_aware,
         Setting::polling_tools,
@@ -241,7 +237,6 @@ fn denying_rules(scope: &GuardScope, guard: &SharedGuard) -> RuleSet {
     let has_own_budget = guard.budget.is_some() && !is_named;
     let restricts_tools =
         guard.allowed_tools.is_some() || guard.types.is_some() || guard.allowed_types.is_some();
-    let has_window = guard.window.is_some() || guard.tool_limits.iter().any(|limit| limit.window.is_some());
     let rules = [
         (Rule::R5, has_own_budget),
         (Rule::R5b, has_own_budget),
@@ -251,7 +246,7 @@ fn denying_rules(scope: &GuardScope, guard: &SharedGuard) -> RuleSet {
         (Rule::Q1, guard.budget.is_some()),
         (Rule::Q3, guard.timeout.is_some()),
         (Rule::Q4Rate, guard.rate.is_some()),
-        (Rule::Q4Window, has_window),
+        (Rule::Q4Window, guard.window.is_some()),
         (Rule::Q5, guard.max_total_calls.is_some()),
         (
             Rule::Q6,
@@ -273,10 +268,6 @@ fn approvable_rules(guard: &Guard) -> RuleSet {
 /// Returns whether a guard sets an explicit limit on repeated calls.
 pub fn limits_repeats(guard: &SharedGuard) -> bool {
     guard.explicit_settings().contains(&Setting::max_repeat_calls) && guard.max_repeat_calls.is_some()
-        || guard
-            .tool_limits
-            .iter()
-            .any(|limit| limit.max_repeat_calls.is_some())
 }
 
 /// Returns the settings that a guard sets, except those that it sets only to switch them off.

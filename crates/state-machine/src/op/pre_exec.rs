@@ -24,7 +24,7 @@ use haltgate_audit::facts::Bytes;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::policy::Denied;
 use haltgate_decision::{
-    ApprovalId, BudgetFacts, Decision, DurationNs, NanoUsd, Reason, ReasonClass, Rule, Verdict,
+    ApprovalId, Decision, DurationNs, NanoUsd, Reason, ReasonClass, Rule, Verdict,
 };
 
 use crate::apply_context::{ApplyContext, ApplyResult};
@@ -49,7 +49,7 @@ use crate::step::call_retention::{may_be_forgotten, move_window};
 use crate::step::conversations::{LoopScope, explain_stop};
 use crate::step::counters_and_breaker::{
     count_allowed_call, identical_last_call, record_activity, record_loop_denial, remember_call, retry_after,
-    trip, warnings, warnings_exhausted, warns_first,
+    trip, warnings_exhausted, warns_first,
 };
 use crate::step::dedup::{
     CallLookup, check_call_number, fingerprints, forget_request, look_up_call, nonces, store_call,
@@ -113,7 +113,6 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         call,
         decided_call,
         same_number_call.as_ref(),
-        path.effective(),
         !evaluation.remembered.is_empty(),
     )?;
     if let Some(id) = approval.granted().filter(|_| !is_halted) {
@@ -640,15 +639,7 @@ impl UnappliedDecision<'_> {
             None => retry_after(self.path, session, call, &decision.reason, now),
         };
         let is_allowed = decision.verdict == Verdict::Allow;
-        // The call's margin is rarely spent, so it does not bring the budget near its limit.
-        let own = balances.own().filter(|_| is_allowed).map(|own| BudgetFacts {
-            initial: NanoUsd::new(own.row.amount),
-            available: NanoUsd::new(own.available()).saturating_add(balances.demand.margin),
-        });
-        let mut warnings = match is_allowed {
-            true => warnings(guard, session, own, repeats, now),
-            false => Vec::new(),
-        };
+        let mut warnings = Vec::new();
         if self.model.is_some_and(|plan| plan.is_fallback_price) {
             warnings.push(Warning::FallbackPrice);
         }

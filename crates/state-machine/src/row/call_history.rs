@@ -146,7 +146,7 @@ impl CallHistory {
     pub(crate) fn recent_bytes(&self) -> usize {
         self.recent
             .iter()
-            .map(|call| 80 + call.tool.as_str().len() + 20 * call.numbers.len())
+            .map(|call| 80 + call.tool.as_str().len())
             .sum()
     }
 

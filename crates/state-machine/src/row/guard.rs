@@ -6,30 +6,23 @@
 
 use std::sync::Arc;
 
-use haltgate_decision::RuleSet;
+use haltgate_decision::{RuleSet, AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, ModelAliases, NanoUsd, Pattern, PerBillion, ToolName, ToolPattern};
 use haltgate_decision::breaker::session_limits::Rate;
-use haltgate_decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
+use haltgate_decision::breaker::settings_and_detectors::ErrorRate;
 use haltgate_decision::facts::Mode;
-use haltgate_decision::policy::{Prerequisite, Rule, check_rules};
+use haltgate_decision::policy::{LIST_MAX, Prerequisite, Rule, check_rules};
 use haltgate_decision::tool_catalog::{CATALOG_ENTRIES_MAX, Catalog, DecisionType, ToolFact};
-use haltgate_decision::{
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, ModelAliases, NanoUsd, Pattern,
-    PerBillion, ToolName, ToolPattern,
-};
 use minicbor::data::Type;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
+use haltgate_decision::identity::AgentPattern;
 
 use crate::encoding::Canonical;
 use crate::owner::Owner;
-use crate::principal::AgentPattern;
 use crate::row::delegation::{DELEGATION_DEPTH_MAX, DELEGATION_FANOUT_MAX};
 use crate::row::level::{Level, check_levels};
 use crate::row::outcome::UnresolvedPolicy;
 use crate::row::price::{Prices, TokenPrice};
 use crate::row::refusal::InvalidError;
-
-/// The maximum length of a list in a guard. Guards are read for every call.
-pub const LIST_MAX: usize = 64;
 
 /// The workspace root that stands for the project directory that a call reports.
 pub const PROJECT_DIRECTORY: &str = ".";
@@ -241,8 +234,6 @@ guard! {
     24 max_tokens: Option<u64> = None, min_limit [Merged, Editable, UsageLimit];
     /// The maximum total cost of a session.
     25 max_cost: Option<NanoUsd> = None, min_limit, positive [Merged, Editable, UsageLimit];
-    /// Limits for individual tools. They can only be stricter than the guard's own.
-    27 tool_limits: Vec<ToolLimit> = Vec::new(), concat, bounded_list [Layered, Editable, Evaluated];
     /// The built-in rules whose denials [`HitlRule::OnDeny`] turns into approval requests. A denial
     /// because the call costs more than the remaining budget is always included.
     28 on_deny_rules: RuleSet = RuleSet::EMPTY, intersection [Rejected, Forbidden, Evaluated];
@@ -257,8 +248,6 @@ guard! {
         [Rejected, Forbidden, Indirect];
     /// The lifetime of a ticket. If it is `None`, no tickets are issued.
     32 ticket_ttl: Option<DurationNs> = None, min_limit [Rejected, Reserved, NoEffect];
-    /// An ALLOW carries a warning once this fraction of a limit has been used.
-    33 warn_at: Option<PerBillion> = None, min_limit [Merged, Editable, NoEffect];
     /// The most that a call is charged beyond its hold. Neither direction is stricter: a higher
     /// value admits larger incorrect reports, and a lower one leaves real costs uncharged.
     34 max_overdraft: NanoUsd = DEFAULT_MAX_OVERDRAFT, keep_first, not_negative
@@ -269,9 +258,6 @@ guard! {
     36 max_call: Option<NanoUsd> = None, min_limit, positive [Merged, Editable, ModelCost];
     /// A named guard that must be on the guard path of every session.
     37 required_guard: Option<GuardId> = None, not_merged [Rejected, Forbidden, Indirect];
-    /// Whether a repeated call can use an approval even though its call number and nonce differ
-    /// from those that the approver reviewed. `None` means yes.
-    38 follow_approvals: Option<bool> = None, min_limit [Merged, Editable, Indirect];
     /// Whether remembered answers apply. `None` means yes.
     110 remember_answers: Option<bool> = None, min_limit [Merged, Editable, Evaluated];
     /// Whether a session may be shared by many runs. If this is `None`, the API key that opens the
@@ -338,8 +324,6 @@ guard! {
 
     parts {
         46 name_streak = breakers.name_streak, min_limit [Merged, Editable, LoopDetector];
-        47 storm = breakers.storm, stricter_storm [Merged, Editable, LoopDetector];
-        48 cycle = breakers.cycle, stricter_cycle [Merged, Editable, LoopDetector];
         49 error_rate = breakers.error_rate, stricter_error_rate [Merged, Editable, Indirect];
         50 denials = breakers.denials, min_limit [Merged, Editable, Indirect];
         51 result_aware = breakers.result_aware, smaller [Merged, Editable, Evaluated];
@@ -355,7 +339,6 @@ guard! {
         55 max_repeats_same_result, min_limit [Merged, Editable, LoopDetector];
         56 max_repeats_any_result, min_limit [Merged, Editable, LoopDetector];
         57 max_polling_repeats, min_limit [Merged, Editable, LoopDetector];
-        58 unreported_streak_threshold, min_limit [Merged, Editable, LoopDetector];
         59 failure_excess_threshold, min_limit [Merged, Editable, LoopDetector];
     }
 }
@@ -553,18 +536,6 @@ impl<'b, C> Decode<'b, C> for Guard {
 }
 
 haltgate_decision::stored! {
-    /// Additional limits for the tools that match a pattern.
-    pub struct ToolLimit {
-        /// The tools that these limits apply to, ignoring ASCII case.
-        0 tool: ToolPattern,
-        /// The number of identical consecutive calls that may run.
-        1 max_repeat_calls: Option<u32>,
-        /// The limit on calls in a fixed time window.
-        2 window: Option<Window>,
-        /// Whether every call requires approval.
-        3 ask: bool,
-    }
-
     /// Selects the calls whose arguments are recorded. Each variant includes the previous ones.
     #[derive(Copy, PartialOrd, Ord)]
     #[cbor(index_only)]
@@ -756,10 +727,6 @@ impl Guard {
     /// The settings in `retained` keep their values.
     pub(crate) fn for_shared_session(&self, retained: SettingSet) -> Self {
         let unlimited = Self::unlimited();
-        let without_repeat_limit = |limit: &ToolLimit| ToolLimit {
-            max_repeat_calls: None,
-            ..limit.clone()
-        };
         let mut shared = Self {
             max_repeat_calls: unlimited.max_repeat_calls,
             error_amplification: unlimited.error_amplification,
@@ -768,7 +735,6 @@ impl Guard {
                 TripPolicy::Never => TripPolicy::Never,
                 TripPolicy::Behavior | TripPolicy::EveryDenial => TripPolicy::Behavior,
             },
-            tool_limits: self.tool_limits.iter().map(without_repeat_limit).collect(),
             pause_scope: PauseScope::Call,
             ..self.clone()
         };
@@ -864,35 +830,6 @@ impl Guard {
                 .iter()
                 .any(|pattern| aliases.is_permitted_by(pattern, model))
         })
-    }
-
-    /// Returns the repeat limit for a tool, including its tool limits.
-    pub fn max_repeats_for(&self, tool: &ToolName) -> Option<u32> {
-        let mut max = self.max_repeat_calls;
-        self.limits_for(tool)
-            .for_each(|limit| min_limit(&mut max, &limit.max_repeat_calls));
-        max
-    }
-
-    /// Iterates over the call windows that apply to a tool, including those of its tool limits.
-    pub fn windows_for<'g>(&'g self, tool: &'g ToolName) -> impl Iterator<Item = Window> + 'g {
-        let of_tool = self.limits_for(tool).filter_map(|limit| limit.window);
-        self.window.into_iter().chain(of_tool)
-    }
-
-    /// Returns when calls to a tool require approval, including its tool limits.
-    pub fn hitl_for(&self, tool: &ToolName) -> HitlRule {
-        if self.limits_for(tool).any(|limit| limit.ask) {
-            HitlRule::Always
-        } else {
-            self.hitl
-        }
-    }
-
-    fn limits_for<'g>(&'g self, tool: &'g ToolName) -> impl Iterator<Item = &'g ToolLimit> {
-        self.tool_limits
-            .iter()
-            .filter(move |limit| limit.tool.matches_ignore_case(tool))
     }
 }
 
@@ -992,17 +929,6 @@ fn stricter_permission(value: &mut Option<bool>, other: &Option<bool>) {
     };
 }
 
-fn stricter_storm(value: &mut Option<Storm>, other: &Option<Storm>) {
-    merge_limits(value, other, Storm::tightened);
-}
-
-fn stricter_cycle(value: &mut Option<Cycle>, other: &Option<Cycle>) {
-    merge_limits(value, other, |value, other| Cycle {
-        longest: value.longest.max(other.longest),
-        rounds: value.rounds.min(other.rounds),
-    });
-}
-
 fn stricter_error_rate(value: &mut Option<ErrorRate>, other: &Option<ErrorRate>) {
     merge_limits(value, other, |value, other| ErrorRate {
         outcomes: value.outcomes.min(other.outcomes),
@@ -1044,10 +970,6 @@ fn fewer_sessions(value: &mut Option<u32>, other: Option<u32>, default: u32) {
     if other.unwrap_or(default) < value.unwrap_or(default) {
         *value = other;
     }
-}
-
-fn concat<T: Clone>(value: &mut Vec<T>, other: &[T]) {
-    value.extend_from_slice(other);
 }
 
 fn intersection(value: &mut RuleSet, other: &RuleSet) {

@@ -5,6 +5,7 @@ use haltgate_decision::{
     ApprovalId, CredentialId, Digest, DurationNs, HaltMode, Keyword, NanoUsd, Reason, SessionId, Timestamp,
     Verdict,
 };
+use haltgate_decision::value::money::UNCHARGED_WARNING;
 
 use crate::owner::Owner;
 use crate::row::approval::{ApprovalStatus, Successor};
@@ -16,9 +17,6 @@ use crate::row::session::SessionStatus;
 use crate::row::ticket::Authorization;
 use crate::row::user::User;
 
-/// The end of the text of [`ReportWarning::Uncharged`], by which a client recognizes that warning.
-pub const UNCHARGED_WARNING: &str =
-    "USD was not charged, because it exceeds the guard's calls.max_overdraft_usd";
 
 haltgate_decision::stored! {
     /// The reply to one command.
@@ -173,22 +171,10 @@ haltgate_decision::stored! {
 }
 
 haltgate_decision::string_enum! {
-    /// A limit whose use has reached the guard's `warn_at` fraction, or a missing price.
+    /// A problem with a call that was allowed.
     pub enum Warning {
-        /// The budget of the session's own balance.
-        0 Budget "budget",
-        /// The guard's `max_total_calls`.
-        1 TotalCalls "total_calls",
-        /// The guard's `max_repeat_calls`.
-        2 Repeats "repeats",
-        /// The guard's `max_tokens`.
-        3 Tokens "tokens",
-        /// The guard's `max_cost`.
-        4 Cost "cost",
-        /// The guard's `timeout`.
-        5 Timeout "timeout",
         /// The model has no known price, so the fallback price applies.
-        6 FallbackPrice "fallback_price",
+        0 FallbackPrice "fallback_price",
     }
 }
 

@@ -42,10 +42,6 @@ impl GuardSteps {
         let (rules, catalog) = (|| guard.rules.iter(), || guard.catalog().iter());
         let restrictions = [
             (
-                "tool_overrides",
-                tools(guard.tool_limits.iter().map(|limit| &limit.tool)).times(10),
-            ),
-            (
                 "tool_prices",
                 tools(guard.prices.tools.iter().map(|price| &price.tool)).times(2),
             ),

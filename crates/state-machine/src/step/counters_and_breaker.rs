@@ -1,10 +1,9 @@
 //! A session's counters and its circuit breaker (section 12 of the specification).
 //!
-//! Allowed calls and reports update the counters. The counters determine the warnings on an ALLOW
-//! and whether the circuit breaker trips. A session that has tripped denies all calls until an
-//! operator resets it.
+//! Allowed calls and reports update the counters. The counters determine whether the circuit
+//! breaker trips. A session that has tripped denies all calls until an operator resets it.
 //!
-//! Two mechanisms detect loops. The pattern detectors compare a call with the list
+//! Two mechanisms detect loops. The repeat and streak limits compare a call with the list
 //! `CallHistory::recent`. Result-aware loop detection, which also considers what the calls
 //! returned, has its own state in `CallHistory::loop_state`. Each subagent has its own history.
 //!
@@ -15,17 +14,16 @@ use std::collections::BTreeSet;
 use haltgate_audit::{Entry, Kind};
 use haltgate_decision::breaker::loops::CurrentCall;
 use haltgate_decision::breaker::session_limits;
-use haltgate_decision::breaker::settings_and_detectors::{Candidate, Outcome};
+use haltgate_decision::breaker::settings_and_detectors::Candidate;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{
-    Breakers, BudgetFacts, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Rule, Timestamp, ToolName,
+    Breakers, DurationNs, Reason, RecentCall, Rule, Timestamp,
 };
 
 use crate::apply_context::ApplyContext;
 use crate::command::{PostExec, PreExec};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
-use crate::row::reply::Warning;
 use crate::row::session::{INCOMPLETE_CALLS_MAX, INCOMPLETE_CALLS_WITH_LIMIT_MAX};
 use crate::row::{
     Call, CallHistory, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip, WINDOWS_MAX,
@@ -40,22 +38,17 @@ pub fn subagent<'c>(path: &GuardPath, call: &'c PreExec) -> Option<&'c str> {
     call.subagent.as_deref().filter(|_| !path.ignores_subagents())
 }
 
-/// Returns the view of a call that the pattern detectors compare.
+/// Returns the view of a call that the repeat and streak limits compare.
 pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
     Candidate {
         tool: &call.tool,
         digest: call.digest,
-        numbers: &call.numbers,
     }
 }
 
 /// Returns the view of a call that result-aware loop detection uses.
-pub(crate) fn current_call(history: &CallHistory, call: &PreExec, is_polling: bool) -> CurrentCall {
-    let same_tool = history
-        .last_call
-        .as_ref()
-        .is_some_and(|last| candidate(call).uses_tool(&last.tool));
-    CurrentCall::new(&call.lowercase_tool(), call.digest, is_polling, same_tool)
+pub(crate) fn current_call(call: &PreExec, is_polling: bool) -> CurrentCall {
+    CurrentCall::new(&call.lowercase_tool(), call.digest, is_polling)
 }
 
 /// Returns the last allowed call if it has the same tool and parameters as this one.
@@ -95,7 +88,7 @@ pub fn remember_call(
         .filter(|_| !is_polling)
         .map_or(0, |last| last.repeats);
     if breakers.loops.or(observed.loops).is_some() {
-        let current_call = current_call(history, call, is_polling);
+        let current_call = current_call(call, is_polling);
         history
             .loop_state
             .get_or_insert_default()
@@ -119,7 +112,7 @@ pub fn remember_call(
 /// Counts the call in each of its tool's time windows. Limits with the same length share a window.
 /// If the session has too many windows, those that are no longer needed are dropped first.
 fn count_in_windows(session: &mut Session, call: &PreExec, path: &GuardPath, now: Timestamp) {
-    let lengths = window_lengths(path, &call.tool, Mode::Observe);
+    let lengths = window_lengths(path, Mode::Observe);
     if lengths.is_empty() {
         return;
     }
@@ -137,7 +130,7 @@ fn count_in_windows(session: &mut Session, call: &PreExec, path: &GuardPath, now
     }
     let (tool, enforced) = (
         call.lowercase_tool(),
-        window_lengths(path, &call.tool, Mode::Enforce),
+        window_lengths(path, Mode::Enforce),
     );
     for length in lengths {
         let (key, is_enforced) = ((tool.clone(), length), enforced.contains(&length));
@@ -154,25 +147,17 @@ fn count_in_windows(session: &mut Session, call: &PreExec, path: &GuardPath, now
     }
 }
 
-fn window_lengths(path: &GuardPath, tool: &ToolName, mode: Mode) -> BTreeSet<DurationNs> {
-    path.windows(tool, mode).map(|limit| limit.duration).collect()
+fn window_lengths(path: &GuardPath, mode: Mode) -> BTreeSet<DurationNs> {
+    path.windows(mode).map(|limit| limit.duration).collect()
 }
 
 /// Returns a test of whether a window has not ended, and a guard still has a limit of its length.
-/// It matches no patterns, because that would multiply the work of a call by the number of windows.
 fn open_window_test(
     path: &GuardPath,
     mode: Mode,
     now: Timestamp,
 ) -> impl Fn(DurationNs, &session_limits::Window) -> bool {
-    let limits = path.in_mode(mode).flat_map(|guard| {
-        guard
-            .tool_limits
-            .iter()
-            .filter_map(|limit| limit.window)
-            .chain(guard.window)
-    });
-    let lengths = BTreeSet::from_iter(limits.map(|limit| limit.duration));
+    let lengths = window_lengths(path, mode);
     move |length, window| {
         now.since(window.start) < length
             && lengths.contains(&length)
@@ -186,9 +171,7 @@ fn remember_recent(history: &mut CallHistory, call: &PreExec, needed: usize) {
         history.recent.push(RecentCall {
             tool: call.tool.clone(),
             digest: call.digest,
-            outcome: Outcome::Pending,
             result: None,
-            numbers: call.numbers.clone(),
         });
         history.recent_numbers.push(call.call_number);
     }
@@ -211,12 +194,12 @@ pub fn window_exceeded(
         stored.copied().unwrap_or_default().at(now, length)
     };
     if path
-        .windows(&call.tool, mode)
+        .windows(mode)
         .any(|limit| current(limit.duration).is_full(limit.max_calls))
     {
         return true;
     }
-    let lengths = window_lengths(path, &call.tool, mode).into_iter();
+    let lengths = window_lengths(path, mode).into_iter();
     let new = lengths.filter(|length| current(*length).calls == 0).count();
     let is_too_many = |existing: usize| new > 0 && existing.saturating_add(new) > WINDOWS_MAX;
     is_too_many(session.counters.windows.len()) && {
@@ -252,67 +235,18 @@ pub(crate) fn retry_after(
             .map(|rate| session.counters.rate.retry_after(now, rate))
             .max(),
         Reason::WindowExceeded => path
-            .windows(&call.tool, Mode::Enforce)
+            .windows(Mode::Enforce)
             .filter_map(until_window_ends)
             .max(),
         _ => None,
     }
 }
 
-/// Returns the limits whose use has reached the guard's `warn_at` fraction.
-pub(crate) fn warnings(
-    guard: &Guard,
-    session: &Session,
-    budget: Option<BudgetFacts>,
-    repeats: u32,
-    now: Timestamp,
-) -> Vec<Warning> {
-    let Some(warn_at) = guard.warn_at else {
-        return Vec::new();
-    };
-    // Compare `used / limit` with `warn_at` in integers, by multiplying both sides out.
-    let scaled = |amount: u64, ratio: PerBillion| u128::from(amount).saturating_mul(ratio.parts().into());
-    let mut warnings = Vec::new();
-    let mut check = |warning: Warning, used: u64, limit: Option<u64>| {
-        if limit.is_some_and(|limit| scaled(used, PerBillion::ONE) >= scaled(limit, warn_at)) {
-            warnings.push(warning);
-        }
-    };
-    let nanos = |amount: NanoUsd| u64::try_from(amount.nanos()).unwrap_or(0);
-    if let Some(BudgetFacts { initial, available }) = budget {
-        check(
-            Warning::Budget,
-            nanos(initial.saturating_sub(available)),
-            Some(nanos(initial)),
-        );
-    }
-    let calls = session.counters.calls;
-    check(Warning::TotalCalls, calls, guard.max_total_calls.map(u64::from));
-    let max_repeats = guard.max_repeat_calls.map(u64::from);
-    check(Warning::Repeats, repeats.into(), max_repeats);
-    check(Warning::Tokens, session.counters.tokens, guard.max_tokens);
-    check(
-        Warning::Cost,
-        nanos(session.counters.cost),
-        guard.max_cost.map(nanos),
-    );
-    if let Some(first_call_at) = session.counters.first_call_at {
-        let elapsed = now.since(first_call_at).nanos();
-        check(Warning::Timeout, elapsed, guard.timeout.map(DurationNs::nanos));
-    }
-    warnings
-}
-
 /// Records a call's outcome and result, which the breakers use for later calls. `conversation` is the
 /// history of the call's conversation, if it has one.
 pub fn record_outcome(session: &mut Session, conversation: Option<&mut CallHistory>, report: &PostExec) {
     let failed = !report.success || report.error_signal;
-    let outcome = if failed {
-        Outcome::Failed
-    } else {
-        Outcome::Succeeded
-    };
-    session.outcomes = session.outcomes.with(outcome);
+    session.outcomes = session.outcomes.with(failed);
     session.incomplete_calls = 0;
     let number = report.call_number;
     let history = conversation.unwrap_or_else(|| session.histories.containing(number));
@@ -321,7 +255,6 @@ pub fn record_outcome(session: &mut Session, conversation: Option<&mut CallHisto
     }
     let index = history.recent_numbers.iter().position(|recent| *recent == number);
     if let Some(recent) = index.and_then(|index| history.recent.get_mut(index)) {
-        recent.outcome = outcome;
         recent.result = report.result;
     }
     let last = history.last_call.as_mut();
@@ -409,7 +342,7 @@ pub fn record_loop_denial(
     guard: &Guard,
     reason: &Reason,
 ) {
-    let current_call = current_call(history, call, is_polling);
+    let current_call = current_call(call, is_polling);
     if let Some(loops) = &mut history.loop_state {
         // The history is kept, so that the repeat limit continues to deny the call.
         if *reason == Reason::MaxRepeatExceeded {
@@ -418,7 +351,7 @@ pub fn record_loop_denial(
         }
         loops.record_denial(current_call, *reason == Reason::LoopDetected);
         // Clear the recent calls, so that the agent starts afresh after the warning.
-        if guard.breakers.has_pattern_detectors() {
+        if guard.breakers.name_streak.is_some() {
             history.recent.clear();
             history.recent_numbers.clear();
         }

@@ -60,7 +60,7 @@ pub fn rule_cost(path: &GuardPath, matched: &[Matched]) -> NanoUsd {
 pub fn hitl_rule(guard: &Guard, call: &PreExec) -> HitlRule {
     match call.model_call {
         Some(_) => HitlRule::Never,
-        None => guard.hitl_for(&call.tool),
+        None => guard.hitl,
     }
 }
 
@@ -101,7 +101,6 @@ impl CallApproval {
         call: &PreExec,
         pending: Option<Record<Call>>,
         earlier: Option<&Record<Call>>,
-        guard: &Guard,
         has_answers: bool,
     ) -> Result<Self, Fault> {
         let paused = session.status == SessionStatus::Paused;
@@ -110,7 +109,6 @@ impl CallApproval {
         if pending.is_none()
             && call.approval.is_none()
             && call.follow_approval
-            && guard.follow_approvals != Some(false)
             && let Some(approval) = find_matching_approval(ctx, session, call)?
             // A repeated call does not wait for a question that has been answered for good.
             && !(has_answers && approval.offer.is_some() && approval.status.is_open())
@@ -601,7 +599,7 @@ pub fn behavior_facts<'f>(
     }
     let breakers = &guard.breakers;
     let recent = history.recent.as_slice();
-    let (candidate, current_call) = (candidate(call), current_call(history, call, is_polling));
+    let (candidate, current_call) = (candidate(call), current_call(call, is_polling));
     let state = history.loop_state.as_ref().zip(breakers.loops.as_ref());
     let identical_call = identical_last_call(history, call);
     let repeats = identical_call
@@ -609,7 +607,7 @@ pub fn behavior_facts<'f>(
         .map_or(0, |last| last.repeats);
     let last_call = history.last_call.as_ref();
     Facts {
-        max_repeat: guard.max_repeats_for(&call.tool),
+        max_repeat: guard.max_repeat_calls,
         repeats: breakers.repeats(repeats, recent, &candidate),
         same_tool: last_call.is_some_and(|last| last.tool == call.tool),
         last_error_signal: identical_call.is_some_and(|last| {
@@ -617,15 +615,10 @@ pub fn behavior_facts<'f>(
                 || (guard.error_signals_in_params && call.has_error_signal)
         }),
         error_amplification: guard.error_amplification || guard.error_signals_in_params,
-        // Each finding can come from a pattern detector, which reads the recent calls, or from the
-        // loop detector, which has its own `state`.
-        name_repeat_exceeded: breakers.name_repeat_exceeded(recent, &candidate)
-            || state.is_some_and(|(state, loops)| state.has_unreported_streak(loops, current_call)),
-        retry_storm: breakers.retry_storm(recent, &candidate)
-            || state.is_some_and(|(state, loops)| state.has_excess_failures(loops, current_call)),
-        loop_detected: breakers.loop_detected(recent, &candidate)
-            || state
-                .is_some_and(|(state, loops)| state.is_looping(loops, breakers.result_aware, current_call)),
+        name_repeat_exceeded: breakers.name_repeat_exceeded(recent, &candidate),
+        retry_storm: state.is_some_and(|(state, loops)| state.has_excess_failures(loops, current_call)),
+        loop_detected: state
+            .is_some_and(|(state, loops)| state.is_looping(loops, breakers.result_aware, current_call)),
         ..Facts::default()
     }
 }

@@ -87,8 +87,7 @@ pub(crate) fn enter(
     if needs(|limits| limits.rate.is_some()) {
         session.counters.rate = used.rate;
     }
-    if needs(|limits| limits.window.is_some() || limits.tool_limits.iter().any(|tool| tool.window.is_some()))
-    {
+    if needs(|limits| limits.window.is_some()) {
         session.counters.windows = used.windows;
     }
     Ok(())

@@ -11,11 +11,10 @@ use haltgate_state_machine::command::BudgetSettings;
 use haltgate_state_machine::row::budget::{Filter, Unit};
 use haltgate_state_machine::row::level::Level;
 use haltgate_state_machine::row::price::{ModelPrice, ToolPrice};
-use haltgate_state_machine::{Guard, ToolLimit, Window};
+use haltgate_state_machine::{Guard, Window};
 
-/// The lists that [`fill`] knows. The first nine consist of patterns and are named after their field.
+/// The lists that [`fill`] knows. The first eight consist of patterns and are named after their field.
 pub const LISTS: [&str; 16] = [
-    "tool_overrides",
     "allowed_tools",
     "tool_prices",
     "tools",
@@ -31,7 +30,20 @@ pub const LISTS: [&str; 16] = [
     "levels",
     "allowlists",
     "messages",
+    "windows",
 ];
+
+/// Returns a guard with five rules, each of which lists `pattern` as a tool `size` times.
+pub fn guard_with_rules(pattern: &str, size: usize, variant: usize) -> Guard {
+    let rule = |number| Rule {
+        tools: vec![ToolPattern::parse(pattern).unwrap(); size],
+        ..Rule::new(RuleId::parse(&format!("{variant}-{number}")).unwrap(), Effect::Note)
+    };
+    Guard {
+        rules: (0..5).map(rule).collect(),
+        ..guard_with("windows", pattern, size, variant)
+    }
+}
 
 /// Fills one list of a guard with `pattern`. `size` is 64 for the maximum length. Different values
 /// of `variant` give different lists.
@@ -52,21 +64,12 @@ pub fn fill(guard: &mut Guard, list: &str, pattern: &str, size: usize, variant: 
         }))
     };
     match list {
-        "tool_overrides" => {
+        "windows" => {
             let span = DurationNs::from_secs(1_000 + u64::try_from(variant).unwrap());
-            let window = Some(Window {
+            guard.window = Some(Window {
                 duration: span,
                 max_calls: u32::MAX,
             });
-            guard.tool_limits = vec![
-                ToolLimit {
-                    tool,
-                    max_repeat_calls: None,
-                    window,
-                    ask: false
-                };
-                size
-            ];
             guard.rate = Some(Rate {
                 calls: u32::MAX,
                 span,

@@ -9,7 +9,7 @@ use haltgate_state_machine::row::{Credential, Key, Read as _, TOKENS_MAX};
 use haltgate_state_machine::{Command, Guard, Reply};
 
 use crate::commands::key_id;
-use crate::inputs::{LISTS, budget, guard_with};
+use crate::inputs::{LISTS, budget, guard_with, guard_with_rules};
 use crate::tenant::{Tenant, guard_id, named, session_id, user};
 
 /// The most bytes of rows that a command may read and write in these tests.
@@ -78,11 +78,11 @@ fn large_tree(hitl: HitlRule) -> (Tenant, Vec<SessionId>) {
 #[test]
 fn expensive_patterns_are_refused_with_the_name_of_their_list() {
     let (mut tenant, pattern) = (Tenant::start(), format!("{}x*", "*".repeat(109)));
-    let limits = guard_with("tool_overrides", &pattern, 64, 0);
+    let limits = guard_with_rules(&pattern, 32, 0);
     let error = limits.check_as_initial().unwrap_err().to_string();
-    assert!(error.contains("tool_overrides: "), "{error}");
-    assert_refused(tenant.register("run", None, Some(limits)), "tool_overrides: ");
-    for list in &LISTS[..9] {
+    assert!(error.contains("rules: "), "{error}");
+    assert_refused(tenant.register("run", None, Some(limits)), "rules: ");
+    for list in &LISTS[..8] {
         assert_refused(
             tenant.put(named(0), guard_with(list, &pattern, 56, 0)),
             &format!("{list}: "),
@@ -95,10 +95,10 @@ fn expensive_patterns_are_refused_with_the_name_of_their_list() {
 #[test]
 fn stacked_run_limits_share_one_limit() {
     let mut tenant = Tenant::start();
-    let limits = |variant| Some(guard_with("tool_overrides", "*a*b*", 64, variant));
+    let limits = |variant| Some(guard_with_rules("*a*b*", 64, variant));
     let mut replies = (0..8).map(|variant| tenant.register("run", None, limits(variant)));
     session_id(replies.next().unwrap());
-    assert_refused(Vec::from_iter(replies).pop().unwrap(), "tool_overrides: ");
+    assert_refused(Vec::from_iter(replies).pop().unwrap(), "rules: ");
 }
 
 #[test]
@@ -111,14 +111,14 @@ fn branch_has_one_limit_in_whichever_order_it_grows() {
                 named(number),
                 Guard {
                     parent,
-                    ..guard_with("tool_overrides", "*a*b*", size, 0)
+                    ..guard_with_rules("*a*b*", size, 0)
                 },
             )
         };
         for (number, size) in [(0, 1), (1, 1), (2, 1), (order[0], 64), (order[1], 64)] {
             assert!(matches!(put(number, size), Reply::Guard(..)));
         }
-        assert_refused(put(order[2], 64), "tool_overrides: ");
+        assert_refused(put(order[2], 64), "rules: ");
         put(order[0], 1);
         assert!(matches!(put(order[2], 64), Reply::Guard(..)));
         assert_consistent(&tenant);
@@ -143,7 +143,7 @@ fn expensive_budgets_and_bundles_are_refused() {
 
 #[test]
 fn names_that_multiply_the_matching_are_refused() {
-    let (mut tenant, session) = start_run(guard_with("tool_overrides", "*a*b*", 64, 0));
+    let (mut tenant, session) = start_run(guard_with_rules("*a*b*", 64, 0));
     assert_refused(
         tenant.call(tenant.tool_call(&session, &ambiguous_name())),
         "tool_name: ",
@@ -243,9 +243,9 @@ fn halted_call_is_denied_without_an_evaluation() {
 
 #[test]
 fn expensive_calls_cannot_fill_a_log_entry_or_displace_a_halt() {
-    let (mut tenant, session) = start_run(guard_with("tool_overrides", "*a*b*", 64, 0));
+    let (mut tenant, session) = start_run(guard_with_rules("*a*b*", 64, 0));
     let batch = |tenant: &mut Tenant, session, tool: &str| {
-        let calls = (0..255).map(|_| Command::PreExec(tenant.tool_call(session, tool)));
+        let calls = (0..255).map(|_| tenant.with_rule_results(tenant.tool_call(session, tool)));
         let replies = tenant.apply(calls.chain([tenant.halt()]).collect());
         assert!(matches!(replies.last(), Some(Reply::Halt(_))));
         replies
@@ -342,9 +342,11 @@ fn tokens_of_a_revoked_user_stop_at_once_and_are_removed_over_several_commands()
     let count = |tenant: &Tenant| tenant.store.count(|key| matches!(key, Key::TokenIndex(..)));
     tenant.issue_tokens();
     let (id, mut halt) = (key_id(TOKENS_MAX - 1), tenant.halt());
-    let by = halt.by_mut().unwrap();
-    *by = tenant.store.get::<Credential>(&id).unwrap().unwrap().holder;
-    by.credential = Some(id);
+    let Command::Engage(engage) = &mut halt else {
+        unreachable!()
+    };
+    engage.by = tenant.store.get::<Credential>(&id).unwrap().unwrap().holder;
+    engage.by.credential = Some(id);
     assert!(matches!(tenant.send(halt.clone()), Reply::Halt(_)));
 
     tenant.revoke("operator");

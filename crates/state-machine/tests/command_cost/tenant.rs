@@ -110,7 +110,6 @@ impl Tenant {
                 ..Guard::unlimited()
             },
             allow_unbudgeted_organizations: true,
-            authorities: None,
         })]);
         tenant
     }
@@ -204,7 +203,6 @@ impl Tenant {
             seed: u128::from(index).to_be_bytes(),
             version: VERSION,
             authenticated_by_node: Vec::new(),
-            clock: None,
             commands,
         };
         (Position { term: 1, index }, batch)
@@ -261,7 +259,6 @@ impl Tenant {
             guard,
             session_key: Some(SessionKey::parse(key).unwrap()),
             shared_session: false,
-            renew_daily: false,
             limits: limits.map(Box::new),
             software: None,
             attribution: None,
@@ -316,7 +313,12 @@ impl Tenant {
     }
 
     /// Evaluates the rules as the receiving node does, and sends the call.
-    pub fn call(&mut self, mut call: PreExec) -> Reply {
+    pub fn call(&mut self, call: PreExec) -> Reply {
+        self.send(self.with_rule_results(call))
+    }
+
+    /// Evaluates the policy rules for a call, and returns the command that a node would propose.
+    pub fn with_rule_results(&self, mut call: PreExec) -> Command {
         let session = self.store.session(&call.session).unwrap().unwrap();
         let path = GuardPath::for_session(&self.store, &session).unwrap();
         let arguments = (&BTreeMap::new(), Some(&Value::Null));
@@ -328,7 +330,7 @@ impl Tenant {
             Default::default(),
             &mut Default::default(),
         );
-        self.send(Command::PreExec(call))
+        Command::PreExec(call)
     }
 
     pub fn report(&self, call: &PreExec) -> PostExec {

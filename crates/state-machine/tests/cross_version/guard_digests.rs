@@ -6,10 +6,9 @@ use haltgate_state_machine::Guard;
 /// call), so they must never change.
 #[test]
 fn guard_digests_are_stable() {
-    let storm_and_cycle_guard = || Guard {
+    let streak_guard = || Guard {
         breakers: haltgate_decision::Breakers {
-            storm: Some(Default::default()),
-            cycle: Some(Default::default()),
+            name_streak: Some(5),
             result_aware: true,
             ..haltgate_decision::Breakers::off()
         },
@@ -19,15 +18,15 @@ fn guard_digests_are_stable() {
         budget: Some(haltgate_decision::NanoUsd::new(1)),
         max_tokens: Some(2),
         parent: Some(haltgate_decision::GuardId::parse("root").unwrap()),
-        ..storm_and_cycle_guard()
+        ..streak_guard()
     };
     let digests =
-        [storm_and_cycle_guard(), extended_guard, Guard::default()].map(|guard| guard.digest().to_string());
+        [streak_guard(), extended_guard, Guard::default()].map(|guard| guard.digest().to_string());
     assert_eq!(
         digests,
         [
-            "e7dd707d86eb21cb4c7b1b01a19b0d24c010c88dd9e7d9c09a93f1b794973a57",
-            "5ec45b04e915c29fd4e8af1a9f14c6e9751228c640befc3a712aa248fa029df3",
+            "f71facc36156a662af38e1168b06e49172e36bff93bab466b80974ac19ebaa0b",
+            "b80ad2f24c5e9a2ec81d17997f7e839681d2871f86c097caaf786ff46eea00ff",
             "142aff0b1102a566f6d63b76cd1e2012c72ba019428b89217a49ba683b5b8530"
         ]
     );

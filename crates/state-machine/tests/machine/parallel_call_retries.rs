@@ -6,12 +6,11 @@
 use std::collections::BTreeMap;
 
 use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, ToolName, Verdict};
-use haltgate_state_machine::command::{
-    AgentPattern, ApprovalDecision, Decide, Init, PreExec, Principal, Register, Request,
-};
+use haltgate_state_machine::command::{ApprovalDecision, Decide, Init, Params, PreExec, Principal, Register, Request};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::reply::Reply;
 use haltgate_state_machine::row::{ApprovalStatus, Key, Row};
-use haltgate_state_machine::{Command, Guard, ToolLimit};
+use haltgate_state_machine::{Command, Guard};
 use proptest::prelude::*;
 
 use crate::log_batches::{batch, run};
@@ -77,7 +76,6 @@ fn principal(name: &str, agents: &[&str]) -> Principal {
             .then(|| OrganizationId::parse("acme").unwrap()),
         agents: agents.collect(),
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -101,17 +99,8 @@ fn cluster_with_session() -> (TestCluster, SessionId) {
     cluster.apply(Command::Init(Init {
         chain_id: "chain".into(),
         by: principal("cluster/admin/root", &[]),
-        default_guard: Guard {
-            tool_limits: vec![ToolLimit {
-                tool: haltgate_decision::ToolPattern::parse("pay").unwrap(),
-                max_repeat_calls: None,
-                window: None,
-                ask: true,
-            }],
-            ..Guard::default()
-        },
+        default_guard: Guard::default(),
         allow_unbudgeted_organizations: true,
-        authorities: None,
     }));
     let registered = cluster.apply(Command::Register(Register {
         by: principal("org/acme/agent/bot-1", &["bot-1"]),
@@ -123,7 +112,6 @@ fn cluster_with_session() -> (TestCluster, SessionId) {
         guard: None,
         session_key: None,
         shared_session: false,
-        renew_daily: false,
         limits: None,
         software: None,
         attribution: None,
@@ -135,12 +123,14 @@ fn cluster_with_session() -> (TestCluster, SessionId) {
 }
 
 fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
-    let tool = if NEEDS_APPROVAL.contains(&number) {
-        "pay"
+    // A call with an opaque context always requires approval.
+    let (tool, params) = if NEEDS_APPROVAL.contains(&number) {
+        ("pay", Params::Opaque)
     } else {
-        "read"
+        ("read", Params::Inspectable)
     };
     Command::PreExec(PreExec {
+        params,
         estimate: Some(NanoUsd::new(1)),
         request: with_ids.then(|| request(&format!("r{number}"))),
         ..PreExec::new(

@@ -11,7 +11,6 @@ mod fixture;
 use fixture::{CALL_NUMBER, World, lenient_guard};
 use haltgate_decision::RuleSet;
 use haltgate_decision::breaker::session_limits::Rate;
-use haltgate_decision::breaker::settings_and_detectors::{Cycle, Storm};
 use haltgate_decision::policy::{Denied, Effect, Matched, Rule as PolicyRule};
 use haltgate_decision::{ApprovalId, DurationNs, HitlRule, NanoUsd, PerBillion, Rule, RuleId, Verdict};
 use haltgate_state_machine::command::{Params, PreExec};
@@ -90,8 +89,8 @@ const PRECEDENCE: [RuleSetup; 29] = [
     RuleSetup { name: "Q5", reason_code: "global_limit", guard: |guard| guard.max_total_calls = Some(1), ..SESSION_LIMIT },
     RuleSetup { name: "R6", reason_code: "max_repeat_exceeded", guard: |guard| guard.max_repeat_calls = Some(1), ..SESSION_LIMIT },
     RuleSetup { name: "Q6 name_repeat", reason_code: "name_repeat_exceeded", guard: |guard| guard.breakers.name_streak = Some(1), ..SESSION_LIMIT },
-    RuleSetup { name: "Q6 retry_storm", reason_code: "retry_storm", guard: |guard| guard.breakers.storm = Some(Storm { calls: 2, window: 2, progress_aware: false, ..Storm::default() }), ..SESSION_LIMIT },
-    RuleSetup { name: "Q6 loop", reason_code: "loop_detected", guard: |guard| guard.breakers.cycle = Some(Cycle { longest: 3, rounds: 1 }), ..SESSION_LIMIT },
+    RuleSetup { name: "Q6 retry_storm", reason_code: "retry_storm", prepare: |world| (2..=3).for_each(|number| world.report_failure(number)), guard: |guard| guard.breakers.loops.get_or_insert_default().failure_excess_threshold = Some(2), ..SESSION_LIMIT },
+    RuleSetup { name: "Q6 loop", reason_code: "loop_detected", guard: |guard| guard.breakers.loops.get_or_insert_default().max_repeats_any_result = Some(3), ..SESSION_LIMIT },
     RuleSetup { name: "R7", reason_code: "hitl_all_calls", guard: |guard| guard.hitl = HitlRule::Always, ..ASK },
     RuleSetup { name: "R8", reason_code: "budget_threshold", guard: |guard| guard.hitl = HitlRule::OnThreshold(PerBillion::ONE), ..ASK },
     RuleSetup { name: "R9", reason_code: "fail_closed:opaque_context", call: |call| call.params = Params::Opaque, ..ASK },

@@ -1,26 +1,22 @@
 //! The fixed sets of principals, scopes, guards, arguments and request IDs that random steps choose
 //! from.
 
-use haltgate_decision::Keyword;
-use haltgate_decision::RuleSet;
+use haltgate_decision::{Keyword, RuleSet, AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Loops, NanoUsd, OrganizationId, PerBillion, RequestId, Rule, RuleId, ToolPattern};
 use haltgate_decision::breaker::session_limits::Rate;
-use haltgate_decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
+use haltgate_decision::breaker::settings_and_detectors::ErrorRate;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::policy::{
-    self, Decimal, Effect, Expr, LabelTest, Predicate, Scalar, StateCondition, Test,
+    self, Effect, Expr, LabelTest, StateCondition,
 };
 use haltgate_decision::tool_catalog::{Catalog, ToolFact};
-use haltgate_decision::{
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, RequestId,
-    Rule, RuleId, ToolPattern,
-};
-use haltgate_state_machine::command::{AgentPattern, ModelCall, Principal, Request};
+use haltgate_state_machine::command::{ModelCall, Principal, Request};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::row::level::Level;
 use haltgate_state_machine::row::outcome::UnresolvedPolicy;
 use haltgate_state_machine::row::price::ListPrice;
 use haltgate_state_machine::row::proposal::{Evidence, Proposal};
 use haltgate_state_machine::{
-    BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, Quote, ToolLimit, TripPolicy, Unsettled,
+    BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, Quote, TripPolicy, Unsettled,
     Window,
 };
 
@@ -55,7 +51,6 @@ fn principal(name: &str, organization: Option<&str>) -> Principal {
         organization: organization.map(|id| OrganizationId::parse(id).unwrap()),
         agents: Vec::new(),
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -186,7 +181,6 @@ pub fn guards(index: usize) -> Guard {
         9 | 10 => Guard {
             ticket_ttl: Some(DurationNs::from_secs(60)),
             pause_scope: PauseScope::Call,
-            warn_at: Some(PerBillion::ZERO),
             unresolved: if index == 10 {
                 UnresolvedPolicy::Block
             } else {
@@ -210,38 +204,29 @@ pub fn guards(index: usize) -> Guard {
         13 => Guard {
             breakers: Breakers {
                 name_streak: Some(2),
-                storm: Some(Storm {
-                    calls: 3,
-                    window: 5,
-                    ..Storm::default()
-                }),
-                cycle: Some(Cycle {
-                    longest: 2,
-                    rounds: 1,
-                }),
                 error_rate: Some(ErrorRate {
                     outcomes: 2,
                     ratio: PerBillion::ONE,
                 }),
                 denials: Some(4),
-                ..Breakers::default()
+                ..strict_loops()
             },
             max_repeat_calls: None,
             ..guard
         },
         14 => Guard {
+            breakers: strict_loops(),
             latch_scope: LatchScope::Agent,
             max_agent_sessions: Some(2),
             max_organization_sessions: Some(3),
             ..guard
         },
         15 => Guard {
-            tool_limits: vec![ToolLimit {
-                tool: tool_1(),
-                max_repeat_calls: Some(1),
-                window: None,
-                ask: true,
+            rules: vec![policy::Rule {
+                tools: vec![tool_1()],
+                ..policy::Rule::new(RuleId::parse("ask").unwrap(), Effect::Ask)
             }],
+            breakers: strict_loops(),
             pause_scope: PauseScope::Call,
             approval_ttl: DurationNs::from_secs(60),
             ..guard
@@ -298,27 +283,36 @@ pub fn guards(index: usize) -> Guard {
     }
 }
 
+/// Returns loop detectors with thresholds that a short random session can reach.
+fn strict_loops() -> Breakers {
+    Breakers {
+        loops: Some(Loops {
+            repeats: Some(3),
+            max_repeats_any_result: Some(3),
+            failure_excess_threshold: Some(2),
+            ..Loops::STANDARD
+        }),
+        ..Breakers::default()
+    }
+}
+
 /// Returns three policy rules: one denies a call and trips the circuit breaker, one requires
 /// approval, and one sets the cost of all tools.
 fn rules() -> Vec<policy::Rule> {
-    let rule = |id: &str, tool: &str, when: Vec<Predicate>, effect| policy::Rule {
+    let rule = |id: &str, tool: &str, expr: Option<&str>, effect| policy::Rule {
         tools: vec![ToolPattern::parse(tool).unwrap()],
-        when,
+        expr: expr.map(|text| Expr::parse(text).unwrap()),
         ..policy::Rule::new(RuleId::parse(id).unwrap(), effect)
-    };
-    let argument_equals = |number: i64| Predicate {
-        path: vec!["a".to_owned()],
-        test: Test::Equals(Scalar::Number(Decimal::parse(&number.to_string()).unwrap())),
     };
     vec![
         rule(
             "no-zero",
             "tool-1",
-            vec![argument_equals(0)],
+            Some("args.a == 0"),
             Effect::Deny { trips: true },
         ),
-        rule("ask-one", "tool-0", vec![argument_equals(1)], Effect::Ask),
-        rule("cost", "*", Vec::new(), Effect::Cost(NanoUsd::new(3))),
+        rule("ask-one", "tool-0", Some("args.a == 1"), Effect::Ask),
+        rule("cost", "*", None, Effect::Cost(NanoUsd::new(3))),
     ]
 }
 

@@ -15,20 +15,15 @@ use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use haltgate_audit::chain::follows;
 use haltgate_audit::{ChainHead, Entry, seal};
 use haltgate_decision::{
-    AgentId, ApprovalId, AttemptToken, Attribution, CredentialId, Digest, GuardId, Number, OrganizationId,
+    AgentId, ApprovalId, AttemptToken, Attribution, CredentialId, Digest, GuardId, OrganizationId,
     RequestId, SessionId, SessionKey, Timestamp, ToolName,
 };
-use haltgate_state_machine::command::{
-    AdvanceChannelCursor, AgentPattern, ControlSession, EndSession, Engage, Execution, Init, IssueCredential,
-    IssueToken, Params, PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem,
-    Register, RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, RevokeToken,
-    SessionAction, SetPriceTable, SetRevocation, Usage,
-};
+use haltgate_state_machine::command::{AdvanceChannelCursor, ControlSession, EndSession, Engage, Execution, Init, IssueCredential, IssueToken, Params, PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register, RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, RevokeToken, SessionAction, SetPriceTable, SetRevocation, Usage};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::reply::{Reply, VerdictReply};
 use haltgate_state_machine::row::price::PriceFile;
 use haltgate_state_machine::row::{CREDENTIAL_TTL_MIN, Chain, HaltMode, Key, Row, TokenAccess};
-use haltgate_state_machine::{Applied, Batch, Command, Position, VERSION, invariants};
-use haltgate_state_machine::{Change, Overlay};
+use haltgate_state_machine::{Applied, Batch, Command, Position, VERSION, invariants, Change, Overlay};
 use output::{format_entry, format_reply};
 use parse::{
     ScriptError, flag, guard, id, number, operator, parse_duration, request, required, root, signer,
@@ -155,7 +150,6 @@ impl Script {
                 chain_id: "chain".to_owned(),
                 by: root(),
                 allow_unbudgeted_organizations: flag(args, "allow_unbudgeted")?,
-                authorities: None,
                 default_guard: guard(args)?,
             }),
             "register" => {
@@ -180,7 +174,6 @@ impl Script {
                     agent,
                     session_key: args.take_key("session_key").map(SessionKey::parse).transpose()?,
                     shared_session: flag(args, "shared")?,
-                    renew_daily: flag(args, "renew_daily")?,
                     software: None,
                     // With `limits=true`, the remaining arguments are the settings of the limits.
                     limits: flag(args, "limits")?
@@ -364,10 +357,6 @@ impl Script {
             nonce: number(args, "nonce", call_number)?,
             request: request(args)?,
             parent_guard: args.take_key("parent").map(str::to_owned),
-            numbers: match args.take_key("page") {
-                Some(page) => vec![Number::new("page", page.parse()?)],
-                None => Vec::new(),
-            },
             rules: self.rule_facts(args, &session)?,
             approval: args
                 .take_key("approval")
@@ -562,7 +551,6 @@ impl Script {
             organization: Some(organization),
             agents: vec![AgentPattern::Exact(agent)],
             credential: None,
-            signature: None,
             certificate_keys: None,
             proxy: None,
             attribution: None,
@@ -633,7 +621,6 @@ impl Script {
             seed: u128::from(self.index).to_be_bytes(),
             version: VERSION,
             authenticated_by_node: Vec::new(),
-            clock: None,
             commands,
         };
         let at = Position {

@@ -40,7 +40,6 @@ pub const SUSPENDED_SETTINGS: SettingSet = DEFAULT_LIMITS.union(SettingSet::of(&
     Setting::call_deadline,
     Setting::window,
     Setting::rate,
-    Setting::tool_limits,
     Setting::probabilistic,
     Setting::hitl,
     Setting::on_deny_rules,
@@ -56,11 +55,8 @@ pub const SUSPENDED_SETTINGS: SettingSet = DEFAULT_LIMITS.union(SettingSet::of(&
     Setting::trip_policy,
     Setting::latch_scope,
     Setting::name_streak,
-    Setting::storm,
-    Setting::cycle,
     Setting::error_rate,
     Setting::denials,
-    Setting::unreported_streak_threshold,
 ]));
 
 impl GuardPath {

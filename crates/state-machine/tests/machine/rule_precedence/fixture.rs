@@ -1,19 +1,14 @@
 //! A fixture with one session of `acme/bot-1` under the guard `g`. The session has made three
-//! calls, with the arguments A, B and A.
+//! calls, all with the arguments A.
 //!
 //! Amounts are in nanodollars.
 
 use std::collections::BTreeMap;
 
 use haltgate_decision::breaker::session_limits::Rate;
-use haltgate_decision::{
-    AgentId, ApprovalId, Breakers, Digest, DurationNs, NanoUsd, OrganizationId, SessionId,
-};
-use haltgate_decision::{GuardId, ToolName};
-use haltgate_state_machine::command::{
-    AgentPattern, ApprovalDecision, BudgetAction, ControlSession, Decide, Engage, Init, PostExec, PreExec,
-    Principal, PutGuard, Register, Request, RuleFacts, SessionAction,
-};
+use haltgate_decision::{AgentId, ApprovalId, Breakers, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, GuardId, Loops, ToolName};
+use haltgate_state_machine::command::{ApprovalDecision, BudgetAction, ControlSession, Decide, Engage, Init, PostExec, PreExec, Principal, PutGuard, Register, Request, RuleFacts, SessionAction};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::reply::{Reply, VerdictReply};
 use haltgate_state_machine::row::{HaltMode, Key, Row, Session};
 use haltgate_state_machine::{Command, Guard, GuardPath, GuardScope, PauseScope, TripPolicy, Window};
@@ -49,7 +44,6 @@ impl World {
                 ..default_guard
             },
             allow_unbudgeted_organizations: false,
-            authorities: None,
         }));
         world.fund("org/acme/budget/total", "1");
         world.put_guard(lenient_guard());
@@ -63,7 +57,6 @@ impl World {
             guard: Some(GuardId::parse("g").unwrap()),
             session_key: None,
             shared_session: false,
-            renew_daily: false,
             limits: None,
             software: None,
             attribution: None,
@@ -72,11 +65,10 @@ impl World {
             panic!("{registered:?}")
         };
         world.session = registered.session;
-        for (number, arguments) in [(1, "a"), (2, "b"), (3, "a")] {
+        for number in 1..=3 {
             let call = PreExec {
                 call_number: number,
                 nonce: number,
-                digest: Some(Digest::sha256(arguments.as_bytes())),
                 estimate: Some(NanoUsd::new(1)),
                 ..world.base_call()
             };
@@ -207,12 +199,18 @@ impl World {
             max_cost: Some(NanoUsd::new(1)),
             ..lenient_guard()
         });
+        self.report_failure(1);
+        self.put_guard(lenient_guard());
+    }
+
+    /// Reports that one of the earlier calls has failed, and cost as much as it held.
+    pub fn report_failure(&mut self, call_number: u64) {
         self.apply(Command::PostExec(PostExec {
             by: bot(),
             session: self.session.clone(),
-            call_number: 1,
+            call_number,
             actual: Some(NanoUsd::new(1)),
-            success: true,
+            success: false,
             error_signal: false,
             partial: false,
             request: None,
@@ -226,7 +224,6 @@ impl World {
             attempt: None,
             labels: None,
         }));
-        self.put_guard(lenient_guard());
     }
 
     /// Approves a pending call.
@@ -242,7 +239,6 @@ impl World {
                 organization: Some(acme()),
                 agents: Vec::new(),
                 credential: None,
-                signature: None,
                 certificate_keys: None,
                 proxy: None,
                 attribution: None,
@@ -283,6 +279,10 @@ pub fn lenient_guard() -> Guard {
         }),
         breakers: Breakers {
             name_streak: Some(60),
+            loops: Some(Loops {
+                max_repeats_any_result: Some(60),
+                ..Loops::default()
+            }),
             ..Breakers::off()
         },
         ..Guard::unlimited()
@@ -295,7 +295,6 @@ pub fn root() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -309,7 +308,6 @@ pub fn bot() -> Principal {
         organization: Some(acme()),
         agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,

@@ -106,7 +106,7 @@ pub fn verdict(reply: &VerdictReply) -> String {
         text.push_str(" ticket");
     }
     for warning in &reply.warnings {
-        text.push_str(&format!(" near {}", warning.as_str()));
+        text.push_str(&format!(" warning {}", warning.as_str()));
     }
     if let Some(findings) = &reply.findings {
         text.push_str(&format!(" | {findings}"));

@@ -12,14 +12,15 @@ use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::breaker::settings_and_detectors::ErrorRate;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, OrganizationId, Pattern, PerBillion, RequestId,
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Loops, OrganizationId, Pattern, PerBillion, RequestId,
     Rule, RuleId, ToolPattern, policy,
 };
-use haltgate_state_machine::command::{AgentPattern, Principal, Request};
+use haltgate_state_machine::command::{Principal, Request};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::row::outcome::UnresolvedPolicy;
 use haltgate_state_machine::row::price::{ModelPrice, TokenPrice, ToolPrice};
 use haltgate_state_machine::{
-    BudgetScope, Guard, LatchScope, PauseScope, Setting, SettingSet, ToolLimit, TripPolicy, Unsettled, Window,
+    BudgetScope, Guard, LatchScope, PauseScope, Setting, SettingSet, TripPolicy, Unsettled, Window,
 };
 
 pub type ScriptError = Box<dyn Error>;
@@ -82,7 +83,6 @@ pub fn root() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -98,7 +98,7 @@ pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, ScriptErro
         None => root(),
         Some(identity) if identity.contains('/') => {
             let (organization, _) =
-                haltgate_audit::signed_command::parse_user(identity).ok_or("invalid user")?;
+                haltgate_decision::identity::parse_user(identity).ok_or("invalid user")?;
             Principal {
                 organization: organization.map(OrganizationId::parse).transpose()?,
                 ..Principal::cluster_wide(identity)
@@ -109,7 +109,6 @@ pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, ScriptErro
             organization: Some(OrganizationId::parse(organization)?),
             agents: Vec::new(),
             credential: None,
-            signature: None,
             certificate_keys: None,
             proxy: None,
             attribution: None,
@@ -226,17 +225,13 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
             "ignore_subagents" => guard.breakers.ignore_subagents = value.parse()?,
             "streak" => guard.breakers.name_streak = Some(value.parse()?),
             "loops" if value == "off" => guard.breakers.loops = None,
-            // Replaces the default loop detector with the retry storm and cycle breakers.
-            "breakers" if value == "storm_and_cycle" => {
-                guard.breakers = Breakers {
-                    storm: Some(Default::default()),
-                    cycle: Some(Default::default()),
-                    result_aware: true,
-                    ..Breakers::off()
-                }
+            "loops" if value == "strict" => {
+                guard.breakers.loops = Some(Loops {
+                    repeats: Some(3),
+                    failure_excess_threshold: Some(4),
+                    ..Loops::default()
+                });
             }
-            "storm" if value == "off" => guard.breakers.storm = None,
-            "cycle" if value == "off" => guard.breakers.cycle = None,
             "denials" => guard.breakers.denials = Some(value.parse()?),
             "errors" => {
                 let (ratio, outcomes) = value.split_once('/').ok_or("expected PERCENT/OUTCOMES")?;
@@ -283,38 +278,9 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
                 });
             }
             "other_input" => guard.prices.other_models.input = value.parse()?,
-            "ask_tool" => guard.tool_limits.push(ToolLimit {
-                tool: ToolPattern::parse(value)?,
-                max_repeat_calls: None,
-                window: None,
-                ask: true,
-            }),
-            "tool_window" => {
-                let (tool, window) = value.split_once('/').ok_or("expected TOOL/CALLS/DURATION")?;
-                let (calls, duration) = window.split_once('/').ok_or("expected TOOL/CALLS/DURATION")?;
-                guard.tool_limits.push(ToolLimit {
-                    tool: ToolPattern::parse(tool)?,
-                    max_repeat_calls: None,
-                    window: Some(Window {
-                        duration: parse_duration(duration)?,
-                        max_calls: calls.parse()?,
-                    }),
-                    ask: false,
-                });
-            }
             "max_call" => guard.max_call = Some(value.parse()?),
             "required" => guard.required_guard = Some(GuardId::parse(value)?),
-            "follow" => guard.follow_approvals = Some(value.parse()?),
             "shared" => guard.shared_session = Some(value.parse()?),
-            "tool_repeats" => {
-                let (tool, max) = value.split_once('/').ok_or("expected TOOL/REPEATS")?;
-                guard.tool_limits.push(ToolLimit {
-                    tool: ToolPattern::parse(tool)?,
-                    max_repeat_calls: Some(max.parse()?),
-                    window: None,
-                    ask: false,
-                });
-            }
             "on_deny" => {
                 guard.on_deny_rules = guard.on_deny_rules.with(match value {
                     "P2" => Rule::P2,
@@ -334,7 +300,6 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
             "agent_sessions" => guard.max_agent_sessions = Some(value.parse()?),
             "org_sessions" => guard.max_organization_sessions = Some(value.parse()?),
             "ticket_ttl" => guard.ticket_ttl = Some(parse_duration(value)?),
-            "warn" => guard.warn_at = PerBillion::from_percent(value.parse()?),
             "max_overdraft" => guard.max_overdraft = value.parse()?,
             "deleted" => guard.deleted = value.parse()?,
             "version" => guard.version = value.parse()?,

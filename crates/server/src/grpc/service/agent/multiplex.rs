@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use haltgate_wire::agent::report;
-use haltgate_wire::proto::haltgate::error::v1::Error as ErrorDetail;
-use haltgate_wire::proto::shackle::v1 as proto;
-use haltgate_wire::proto::shackle::v1::multiplex_request::Request;
-use haltgate_wire::proto::shackle::v1::multiplex_response::Result as Outcome;
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::agent::report;
+use haltgate_protocol::proto::haltgate::error::v1::Error as ErrorDetail;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::proto::shackle::v1::multiplex_request::Request;
+use haltgate_protocol::proto::shackle::v1::multiplex_response::Result as Outcome;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
@@ -90,7 +90,7 @@ async fn read(
         };
         let requested = (message.timeout_ms > 0).then(|| Duration::from_millis(message.timeout_ms.into()));
         let limits = &state.config.limits;
-        let timeout = handler_timeout(requested, limits.deadline_ms, limits.deadline_max_ms);
+        let timeout = handler_timeout(requested, limits.deadline_ms);
         let (correlation_id, received) = (message.correlation_id, Instant::now());
         let complete = move |result, ctx| {
             Box::new(Completed {
