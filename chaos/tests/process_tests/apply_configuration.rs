@@ -31,10 +31,9 @@ fn apply(cluster: &Cluster, caller: &str, text: &str, flags: &[&str]) -> usize {
 }
 
 #[test]
-fn signed_apply_converges_and_keeps_spending() {
+fn apply_converges_and_keeps_spending() {
     let cluster = Cluster::launch(1, "");
     let run = |line| run_expecting(&cluster, line, 0);
-    run("haltgate access command-signing set --require-signed-commands true --reason test");
     assert_eq!(apply(&cluster, "admin", TENANTS, &["--dry-run"]), 6);
     assert_eq!(apply(&cluster, "admin", TENANTS, &[]), 6);
     run("haltgate budget adjust bot 3 --reason test");

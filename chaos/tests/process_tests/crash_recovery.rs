@@ -19,7 +19,7 @@ use chaos::audit_checks;
 use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, next_binary};
 use haltgate_client::request_id;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 
 /// The failpoints to trigger in order on a single node. Each start also tests recovery from the
 /// previous crash. A suffix such as `:60` delays the crash, so that some calls complete first.
@@ -193,8 +193,6 @@ async fn former_leader_loses_only_uncommitted_entries_after_any_crash() {
         let connected = pool.call(&admin::HaltsListRequest::default(), WAIT_TIMEOUT).await;
         connected.unwrap();
         others.into_iter().for_each(|node| cluster.kill(node));
-        // Use an unsigned command. For a signed one, the client would first need a quorum to read
-        // the cluster ID.
         let request = admin::HaltsEngageRequest {
             request_id: request_id(),
             scope: "org/acme".to_owned(),

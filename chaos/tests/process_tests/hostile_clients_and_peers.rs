@@ -14,11 +14,11 @@ use std::io::{Read as _, Write as _};
 use chaos::cluster::{Cluster, haltgate};
 use chaos::grpc_requests::{put_guard, search_call};
 use haltgate_client::Credentials;
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
-use haltgate_wire::proto::haltgate::peer::v1::peer_client::PeerClient;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use haltgate_wire::validate::is_visible;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1::peer_client::PeerClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::validate::is_visible;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::Code;
@@ -329,7 +329,6 @@ async fn non_member_node_certificate_is_rejected() {
             organization: None,
             agents: Vec::new(),
             credential: None,
-            signature: None,
             certificate_keys: None,
             proxy: None,
             attribution: None,

@@ -10,7 +10,7 @@ use std::sync::mpsc;
 
 use chaos::cluster::{Cluster, WAIT_TIMEOUT};
 use chaos::grpc_requests::{put_guard, register};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::Value;
 
 use crate::runbook_helpers::run_expecting;
@@ -129,7 +129,7 @@ fn applied_channel_survives_failover_and_its_url_stays_secret() {
     let mut cluster = Cluster::launch(
         3,
         &format!(
-            "[cluster]\nrequire_signed_commands = true\n[notifications]\nprivate_origins = ['{origin}']\n"
+            "[notifications]\nprivate_origins = ['{origin}']\n"
         ),
     );
     let apply =

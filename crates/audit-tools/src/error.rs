@@ -4,17 +4,17 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use haltgate_archive::key_file::KeyError;
 use axum::http::StatusCode;
 use haltgate_audit::ChainError;
 use haltgate_audit::verdict_replay::ReplayMismatch;
 use haltgate_client::OpenError;
 use haltgate_client::remote::RequestError;
-use haltgate_decision::Digest;
 use haltgate_http_client::{CaError, HttpError};
-use haltgate_store::{Location, ObjectStorageError, StoreError};
+use haltgate_archive::{Location, ObjectStorageError};
 use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
-use haltgate_wire::ValidationError;
-use haltgate_wire::audit_export::MalformedFieldError;
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::audit_export::MalformedFieldError;
 use tonic::Status;
 
 /// The reason why an audit log or a backup could not be read, stored, verified or witnessed.
@@ -44,8 +44,6 @@ pub enum ToolError {
     #[error(transparent)]
     MalformedField(MalformedFieldError),
     #[error(transparent)]
-    InvalidState(Box<StoreError>),
-    #[error(transparent)]
     ReadExport(io::Error),
     #[error(transparent)]
     WriteState(io::Error),
@@ -56,7 +54,7 @@ pub enum ToolError {
     #[error(transparent)]
     HttpClient(CaError),
     #[error(transparent)]
-    WitnessSeed(Box<dyn std::error::Error + Send + Sync>),
+    WitnessSeed(#[from] KeyError),
 
     // Exports, archives and their verification.
     #[error("{path}: not a valid list of signing keys: {reason}")]
@@ -105,8 +103,8 @@ pub enum ToolError {
          the last entry that it signs"
     )]
     MisplacedSeal { line: u64 },
-    #[error("entry {sequence}: {reason}")]
-    InvalidSignedCommand { sequence: u64, reason: String },
+    #[error("entry {sequence}: the entry's detail does not match its kind")]
+    WrongDetail { sequence: u64 },
     #[error("key {id} is registered in the chain but has no matching key line")]
     MissingKeyLine { id: String },
     #[error("key {id} has a key line but is not registered in the chain")]
@@ -231,24 +229,6 @@ pub enum ToolError {
     WitnessRejected { status: StatusCode, body: String },
 
     // Backups.
-    #[error("{location} contains the backups of the cluster {stored}, but this is the cluster {current}")]
-    BackupsOfOtherCluster {
-        location: Location,
-        stored: String,
-        current: String,
-    },
-    #[error("this node's state is older than the backup {name} in {location}")]
-    StateOlderThanBackup { name: String, location: Location },
-    #[error("the backup {name} is dated in the future, so a restore would prefer it to a new backup")]
-    BackupInFuture { name: String },
-    #[error("the digest of the backup {name} is {digest}, which does not match --digest")]
-    DigestMismatch { name: String, digest: Digest },
-    #[error("the state of the backup {name} does not match its manifest")]
-    ManifestMismatch { name: String },
-    #[error("{error}")]
-    InBackupState { name: String, error: Box<ToolError> },
-    #[error("cannot verify the audit log of the backup {name}: {error}")]
-    InBackupLog { name: String, error: Box<ToolError> },
     #[error("the manifest of backup {name} is damaged: {error}")]
     MalformedManifestEntry {
         name: String,
@@ -296,8 +276,6 @@ impl ToolError {
             Self::Request(error) => Some(error),
             Self::InExport { error, .. }
             | Self::InArchive { error, .. }
-            | Self::InBackupState { error, .. }
-            | Self::InBackupLog { error, .. }
             | Self::NoReport { error }
             | Self::Witness { error, .. }
             | Self::SelectBackup { error } => Some(&**error),
@@ -315,7 +293,6 @@ impl Diagnostic for ToolError {
             | Self::InvalidKeyList { .. }
             | Self::ExportBeyondEnd { .. }
             | Self::EntryNotInCheckpoint { .. }
-            | Self::BackupsOfOtherCluster { .. }
             | Self::NothingToVerify
             | Self::InvalidHex { .. }
             | Self::ExportIsDirectory { .. }
@@ -375,16 +352,6 @@ impl Diagnostic for ToolError {
             Self::TempFile { .. } => "set TMPDIR to a writable directory",
             Self::SelectBackup { .. } => "list the backups with --list, and select one with --backup",
             Self::CopyInterrupted { .. } => "run the backup again",
-            Self::BackupsOfOtherCluster { .. } => "give each cluster its own directory or prefix",
-            Self::StateOlderThanBackup { .. } => "restore that backup, or choose another location",
-            Self::BackupInFuture { .. } => {
-                "correct this machine's clock, or move that backup's two files elsewhere"
-            }
-            Self::ManifestMismatch { .. } => "select another backup with --backup",
-            Self::InBackupState { name, .. } => {
-                return Some(format!("select a backup other than {name} with --backup"));
-            }
-            Self::InBackupLog { .. } => "the state is intact, so you can restore it with --state-only",
             _ => return self.inner()?.hint(),
         };
         Some(hint.to_owned())

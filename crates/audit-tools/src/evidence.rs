@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use haltgate_audit::{Entry, Kind};
-use haltgate_server::PROBE_ORGANIZATION;
+use haltgate_decision::identity::PROBE_ORGANIZATION;
 use haltgate_terminal::output;
-use haltgate_wire::agent::nanoseconds;
+use haltgate_protocol::agent::nanoseconds;
 use serde::{Deserialize, Serialize};
 
 use crate::error::ToolError;
@@ -24,7 +24,6 @@ struct Query {
     kinds: Vec<String>,
     verdict: Option<String>,
     reasons: Vec<String>,
-    signed: bool,
     drill: bool,
 }
 
@@ -36,7 +35,6 @@ impl Query {
                 .as_deref()
                 .is_none_or(|wanted| entry.verdict.is_some_and(|verdict| verdict.as_str() == wanted))
             && (self.reasons.is_empty() || self.reasons.iter().any(|reason| reason == reason_code(entry)))
-            && (!self.signed || entry.signed_command.is_some())
             && self.drill == (entry.organization_id == PROBE_ORGANIZATION)
     }
 }

@@ -17,10 +17,9 @@ use std::path::{Path, PathBuf};
 use haltgate_audit::verdict_replay::{Replayed, Replayer};
 use haltgate_audit::{Checkpoint, KeyRing, Start, TrustAnchor, Unsealed, Verified, Verifier, WitnessKey};
 use haltgate_decision::hex;
-use haltgate_state_machine::signed_command::SignedCommandVerifier;
-use haltgate_store::Location;
+use haltgate_archive::Location;
 use haltgate_terminal::{file_error, output, progress};
-use haltgate_wire::audit_export::{KeyLine, Line, unhex_array};
+use haltgate_protocol::audit_export::{KeyLine, Line, unhex_array};
 use serde_json::{Value, json};
 
 use self::restore_link::RestoreLinks;
@@ -63,8 +62,6 @@ pub struct TrustedInputs {
 /// The result of a successful integrity check.
 struct IntegrityReport {
     verified: Verified,
-    /// The counts of signed and unsigned admin commands, or `None` for a partial log.
-    commands: Option<SignedCommandVerifier>,
     restores: RestoreLinks,
     /// The last entry in the archive, or `None` without `--archive`.
     archived_to: Option<u64>,
@@ -312,10 +309,9 @@ struct ExportChecker {
     replayer: Option<Replayer>,
     /// Collects the entries for a compliance report. By default, it has no queries.
     evidence: Collector,
-    /// The verifier of signed commands, or its first error. That error is reported last, because an
-    /// altered entry also fails other checks. A partial log has no verifier, because it lacks the
-    /// entries that define the command-signing CAs.
-    commands: Result<Option<SignedCommandVerifier>, (u64, String)>,
+    /// The first entry whose detail belongs to another kind. It is reported late, because an altered
+    /// entry also fails other checks.
+    wrong_detail: Option<u64>,
     restores: RestoreLinks,
     /// The number of lines that have been read.
     line_number: u64,
@@ -338,7 +334,7 @@ impl ExportChecker {
             verifier: trusted.verifier()?,
             replayer: replay.then(Replayer::default),
             evidence: Collector::default(),
-            commands: Ok(trusted.from.is_none().then(SignedCommandVerifier::default)),
+            wrong_detail: None,
             restores: RestoreLinks::default(),
             keys_as_of: u64::MAX,
             line_number: 0,
@@ -401,11 +397,8 @@ impl ExportChecker {
                 self.verifier.push_entry(entry)?;
                 self.restores.push(entry);
                 self.evidence.push(entry);
-                // `commands` is `Err` after its first error, and later entries are then skipped.
-                if let Ok(Some(commands)) = &mut self.commands
-                    && let Err(error) = commands.push(entry)
-                {
-                    self.commands = Err((entry.sequence, error.to_string()));
+                if !entry.detail.is_valid_for(entry.kind) {
+                    self.wrong_detail.get_or_insert(entry.sequence);
                 }
                 if let Some(replayer) = &mut self.replayer {
                     replayer.push(entry)?;
@@ -433,15 +426,15 @@ impl ExportChecker {
             .retain(|key| !(1..verified.first).contains(&key.registered_sequence));
         check_key_lines(&key_lines(verified.ring.iter(), self.keys_as_of), &self.keys)?;
         self.restores.check_link()?;
+        if let Some(sequence) = self.wrong_detail {
+            return Err(ToolError::WrongDetail { sequence });
+        }
         let replayed = self.replayer.map(Replayer::finish).transpose();
         Ok(IntegrityReport {
             verified,
             restores: self.restores,
             evidence: self.evidence,
             archived_to: None,
-            commands: self
-                .commands
-                .map_err(|(sequence, reason)| ToolError::InvalidSignedCommand { sequence, reason })?,
             replayed: replayed?,
         })
     }
@@ -526,12 +519,9 @@ fn describe(report: &IntegrityReport, trusted: &TrustedInputs) -> Vec<String> {
     if let Some(genesis) = &verified.genesis {
         lines.push(format!("genesis hash: {}", hex(genesis)));
     }
-    lines.push(match &report.commands {
-        Some(SignedCommandVerifier { signed, unsigned, .. }) => format!(
-            "admin commands (other than stops): {signed} signed by their issuer, {unsigned} authenticated only by a node"
-        ),
-        None => format!("not verified: the entries before {first}, and the signatures of admin commands"),
-    });
+    if trusted.from.is_some() {
+        lines.push(format!("not verified: the entries before {first}"));
+    }
     if let Some(Replayed { verdicts }) = report.replayed {
         lines.push(format!(
             "replay: recomputed {verdicts} verdicts from their facts, 0 differences"
@@ -549,7 +539,6 @@ fn report_json(report: &IntegrityReport, trusted: &TrustedInputs) -> Value {
         TrustAnchor::Genesis => json!({ "kind": "genesis", "to": to }),
         TrustAnchor::Head => json!({ "kind": "head", "to": to }),
     });
-    let commands = report.commands.as_ref();
     json!({
         "verified": true,
         "entries": verified.entries,
@@ -564,7 +553,6 @@ fn report_json(report: &IntegrityReport, trusted: &TrustedInputs) -> Value {
         "not_authenticated": not_authenticated(verified),
         "witnesses": trusted.witnesses,
         "not_witnessed": not_witnessed(verified, trusted),
-        "admin_commands": commands.map(|commands| json!({ "signed": commands.signed, "unsigned": commands.unsigned })),
         "archived_to": report.archived_to,
         "replayed": report.replayed.map(|replayed| json!({ "verdicts": replayed.verdicts })),
     })

@@ -65,7 +65,6 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
         authenticated_by_node,
         credential_id,
         facts,
-        signed_command,
         attribution,
     } = entry;
     let mut fields = Fields::starting_with(ENTRY_LABEL);
@@ -97,9 +96,6 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
     }
     if !credential_id.is_empty() {
         fields.bytes(121, credential_id.as_bytes());
-    }
-    if let Some(signed_command) = signed_command {
-        fields.bytes(122, signed_command.as_bytes());
     }
     if let Some(attribution) = attribution {
         fields.bytes(123, attribution.as_bytes());

@@ -3,7 +3,7 @@
 //! Each row of the table below defines one variant of [`Detail`]: its stored number, the kinds that
 //! use it, its fields and its text. The JSON form is hashed (section 16.1 of the specification), so
 //! changing a name or the order of fields requires a new state machine version. The text is only
-//! for people and is never parsed. It can be reworded, unless its row says that users sign it.
+//! for people and is never parsed. It can be reworded.
 
 #![expect(
     missing_docs,
@@ -159,14 +159,14 @@ details! {
     /// A detector sent a report.
     13 DetectorReport for DetectorReport { 0 scope: String, 1 severity: String }
         => format!("{scope} severity {severity}");
-    /// A check-in requirement was set or, if there is no period, removed. Users sign this text.
+    /// A check-in requirement was set or, if there is no period, removed.
     14 CheckIn for CheckInChanged { 0 scope: String, 1 detector: String, 2 period_seconds: Option<u32> }
         => match period_seconds {
             Some(seconds) => format!("{scope} detector {detector} every {seconds}s"),
             None => format!("{scope} detector {detector} removed"),
         };
 
-    /// An operator changed a budget or one of its balances. Users sign both fields.
+    /// An operator changed a budget or one of its balances.
     20 BudgetChanged for BudgetSet | BudgetDeleted | Adjustment { 0 budget: String, 1 change: String }
         => format!("{budget} {change}");
     /// A balance caused an alert or reached the end of its period.
@@ -174,7 +174,7 @@ details! {
     /// The guard with the scope `guard` was written.
     27 GuardVersion for GuardPut | GuardDeleted | GuardRecorded | LimitsSet { 0 guard: String, 1 version: u64 }
         => format!("{guard} version {version}");
-    /// An operator changed a notification channel. Users sign both fields.
+    /// An operator changed a notification channel.
     29 ChannelChanged for ChannelChanged { 0 channel: String, 1 change: String } => format!("{channel} {change}");
 
     /// A request was refused. The entry also stands for `repeats` identical failures, and for
@@ -201,11 +201,6 @@ details! {
     /// Console sessions of one user ended.
     36 ConsoleEnded for ConsoleEnded { 0 ids: Vec<String>, 1 holder: String }
         => format!("{} of {holder}", ids.join(" "));
-    /// The command-signing CAs were replaced. The numbers count the CAs and the exemptions.
-    37 AuthoritiesSet for AuthoritiesSet { 0 authorities: usize, 1 require_signed_commands: bool, 2 signing_exempt: usize }
-        => format!(
-            "authorities {authorities} require_signed_commands {require_signed_commands} signing_exempt {signing_exempt}"
-        );
 
     /// The new settings of an issuer or, if it was deleted or lost its roles, the previous ones.
     70 Issuer for IssuerSet | IssuerProposed | IssuerDeleted | IssuerRolesRemoved {
@@ -234,7 +229,7 @@ details! {
         => format!("public={} node={node}", Base64::encode_string(public_key));
     /// A signing key was retired.
     52 KeyRetired for KeyRetired { 0 key_id: String } => key_id;
-    /// The cluster's membership changed. `change` is the description that a user signs.
+    /// The cluster's membership changed.
     53 Membership for MembershipChanged { 0 change: String } => change;
     /// A state machine version was activated. `members` has the Raft IDs of the nodes that
     /// reported support for it.
@@ -244,8 +239,7 @@ details! {
     /// of that chain and the digest of the backup.
     55 Restored for Genesis { 0 chain_id: String, 1 head_sequence: u64, 2 head_hash: Digest, 3 backup: Digest }
         => format!("restored {chain_id} entry {head_sequence} head {head_hash} backup {backup}");
-    /// A price table was loaded or, if there is no digest, the built-in one was selected. Users sign
-    /// this text.
+    /// A price table was loaded or, if there is no digest, the built-in one was selected.
     56 PriceTableSet for PriceTableSet { 0 digest: Option<Digest>, 1 date as "date_ns": Option<Timestamp> }
         => format!(
             "{}{}",
@@ -272,15 +266,6 @@ impl Detail {
             Self::GuardVersion { guard, .. } => Some(guard),
             Self::Identity { revocation_key } => Some(revocation_key),
             _ => None,
-        }
-    }
-
-    /// Returns whether users sign the text of this detail, and other field values could produce
-    /// the same text. That needs a space in an unquoted field, which no valid command has.
-    pub fn has_ambiguous_signed_text(&self) -> bool {
-        match self {
-            Self::CheckIn { scope, detector, .. } => scope.contains(' ') || detector.contains(' '),
-            _ => false,
         }
     }
 

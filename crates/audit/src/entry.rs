@@ -97,9 +97,6 @@ haltgate_decision::stored! {
         28 credential_id: String,
         /// The encoded inputs of the event (see [`facts`](crate::facts)), or the body of a guard.
         29 facts: Option<ByteVec>,
-        /// The [`Proof`](crate::signed_command::Proof) that a user signed the command. In the
-        /// genesis entry, this field contains the initial command-signing CAs.
-        30 signed_command: Option<String>,
         /// The team, the user and the tags of the call, the session or the new API key, in the text
         /// form of [`Attribution`](haltgate_decision::Attribution).
         31 attribution: Option<String>,
@@ -140,7 +137,6 @@ impl Entry {
             authenticated_by_node: String::new(),
             credential_id: String::new(),
             facts: None,
-            signed_command: None,
             attribution: None,
         }
     }
@@ -184,7 +180,7 @@ pub fn delegation_reason(parent_session: &str) -> String {
     format!("delegated by session/{parent_session}")
 }
 
-/// Truncates `entries` so that their facts and signed commands take about `remaining` bytes. The
+/// Truncates `entries` so that their facts and attributions take about `remaining` bytes. The
 /// entry that reaches the limit is the last one kept.
 ///
 /// Limiting the number of entries would not be enough, because an entry that contains a guard is
@@ -192,11 +188,9 @@ pub fn delegation_reason(parent_session: &str) -> String {
 pub fn truncate_to_bytes(mut entries: Vec<Entry>, mut remaining: usize) -> Vec<Entry> {
     entries.retain(|entry| {
         let fits = remaining > 0;
-        let signed_command = entry.signed_command.as_ref().map_or(0, String::len);
         remaining = remaining
             .saturating_sub(entry.facts().len())
-            .saturating_sub(entry.attribution.as_ref().map_or(0, String::len))
-            .saturating_sub(signed_command);
+            .saturating_sub(entry.attribution.as_ref().map_or(0, String::len));
         fits
     });
     entries

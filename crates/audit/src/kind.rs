@@ -87,8 +87,6 @@ haltgate_decision::string_enum! {
         /// A user's console sessions were ended. `detail` contains the user and the IDs of the
         /// sessions.
         58 ConsoleEnded "console_ended",
-        /// The command-signing CAs were replaced. `signed_command` contains the new ones.
-        59 AuthoritiesSet "authorities_set",
         /// The price table was replaced. `detail` contains the new table's digest and date.
         60 PriceTableSet "price_table_set",
         /// An operator cleared labels from a session and its agent. `detail` lists the labels and

@@ -17,7 +17,7 @@
 //! A [`Verifier`] checks all three against the public keys in a [`KeyRing`].
 //!
 //! Formats and checks that an offline auditor needs belong here. The choice of what to record
-//! belongs in `state-machine`, storage in `store`, the export file in `wire`, and the index in
+//! belongs in `state-machine`, storage in `store`, the export file in `protocol`, and the index in
 //! `search`.
 //!
 //! # Example
@@ -71,7 +71,6 @@ pub mod facts;
 pub mod guard_bundle;
 pub mod kind;
 pub mod seal;
-pub mod signed_command;
 pub mod ticket;
 pub mod verdict_replay;
 pub mod verify;

@@ -61,7 +61,7 @@ pub use context::*;
 pub use detector::*;
 pub use development::*;
 pub use guards::*;
-use haltgate_local_node::saved_login::SavedLogin;
+use haltgate_connection::saved_login::SavedLogin;
 use haltgate_state_machine::Owner;
 pub use hook::*;
 pub use kill_switch::*;
@@ -330,7 +330,7 @@ pub enum Command {
     ])]
     Audit(Audit),
 
-    /// Manage API keys, service tokens, certificates and command signing.
+    /// Manage API keys, service tokens, issuers and certificates.
     #[command(subcommand, after_help = examples!["haltgate access api-key issue org/acme/agent/bot-1"])]
     Access(Access),
     /// Create, change, back up and restore a cluster.
@@ -378,21 +378,11 @@ pub enum Command {
     /// docs/reference/private-node.md.
     #[command(after_help = examples!["haltgate private-node", "haltgate private-node --data-dir ./state --console"])]
     PrivateNode(PrivateNode),
-    /// Measure throughput and latency on a temporary three-node cluster.
-    ///
-    /// Before the measurement, the command starts the nodes and opens the sessions of the workload,
-    /// which can take a minute. docs/internals/benchmark-method.md describes the workload and the
-    /// fields of the JSON output.
-    #[command(after_help = examples!["haltgate bench", "haltgate bench --connections 16 --rate 2000"])]
-    Bench(Bench),
     /// Check the decision logic against SP/1.0 test vectors.
     ///
     /// SP/1.0 is the protocol that Haltgate implements. See docs/internals/specification.md.
     #[command(subcommand, after_help = examples!["haltgate conformance run vectors.json"])]
     Conformance(Conformance),
-    /// Print the OpenAPI 3.1 description of the HTTP API.
-    #[command(after_help = examples!["haltgate openapi > openapi.json"])]
-    Openapi,
     /// Print a shell completion script.
     #[command(after_help = examples!["haltgate completions bash > /etc/bash_completion.d/haltgate"])]
     Completions {

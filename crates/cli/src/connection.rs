@@ -2,17 +2,17 @@
 
 use std::path::PathBuf;
 
-use haltgate_audit::signed_command::parse_user;
+use haltgate_decision::identity::parse_user;
 use haltgate_client::remote::{
     APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Authentication, Remote, RemoteOptions,
 };
-use haltgate_client::{Client, Credentials};
+use haltgate_client::Credentials;
 use haltgate_decision::{NanoUsd, OrganizationId};
-use haltgate_local_node::local_node;
+use haltgate_connection::local_node;
 use haltgate_state_machine::Owner;
+use haltgate_terminal::CliError;
 
 use crate::args::{OwnerArgs, RemoteArgs};
-use crate::error::CliError;
 
 /// The role that every signed-in user has.
 const MEMBER: &str = "member";
@@ -47,15 +47,6 @@ impl RemoteArgs {
             (credentials.cert, credentials.key) = (cert, key);
         }
         Ok(credentials)
-    }
-
-    /// Creates a client for the RPCs that an agent makes.
-    pub fn agent_client(&self) -> Result<Client, CliError> {
-        let client = match &self.login {
-            Some(login) => login.agent_client()?,
-            None => Client::open(&self.endpoints, &self.credentials()?)?,
-        };
-        Ok(client.timeout(self.timeout))
     }
 
     /// Returns the endpoints, credentials and timeout.

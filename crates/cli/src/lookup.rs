@@ -11,9 +11,8 @@
 //!
 //! A complete ID needs no request. A lookup finds only the sessions that the user may list.
 //!
-//! The cluster accepts only IDs, because a user's signature must cover the session that a command
-//! acts on. Commands that stop a session never use the search index, which can be behind or
-//! unavailable.
+//! The cluster accepts only IDs. Commands that stop a session never use the search index, which can
+//! be behind or unavailable.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,12 +20,10 @@ use std::time::{Duration, Instant};
 use haltgate_client::remote::Remote;
 use haltgate_decision::{AttributeValue, Attribution};
 use haltgate_state_machine::SessionOwner;
-use haltgate_terminal::output;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditFindSessionsResponse};
-use haltgate_wire::proto::shackle::v1::SessionStatus;
-
-use crate::error::CliError;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditFindSessionsResponse};
+use haltgate_protocol::proto::shackle::v1::SessionStatus;
 
 pub const SESSION_ID_PREFIX: &str = "ses_";
 const APPROVAL_ID_PREFIX: &str = "apr_";
@@ -275,7 +272,7 @@ async fn earlier_sessions(
     let mut request = AuditFindSessionsRequest {
         query: argument.to_owned(),
         exact: is_name,
-        page_size: haltgate_wire::pagination::PAGE_MAX,
+        page_size: haltgate_conversions::pagination::PAGE_MAX,
         ..Default::default()
     };
     let mut found = Vec::new();

@@ -12,15 +12,13 @@ use std::error::Error as _;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::select_ok;
 use futures::stream::FuturesUnordered;
-use haltgate_audit::signed_command::{AdminCommand, Statement, parse_user};
-use haltgate_decision::Timestamp;
-use haltgate_wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest;
-use haltgate_wire::rpc::{NOT_LEADER_HEADER, Rpc, ServerStreaming, Unary};
+use haltgate_protocol::proto::haltgate::admin::v1::HaltsListRequest;
+use haltgate_protocol::rpc::{NOT_LEADER_HEADER, Rpc, ServerStreaming, Unary};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -68,9 +66,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The API key or token of a request, if it has one.
 pub(crate) type Authorization<'a> = Option<&'a Bearer>;
-
-/// The signing time and signature of an admin command.
-type CommandSignature = (Timestamp, Vec<u8>);
 
 /// Connections to all nodes of a cluster. Each one is opened on first use, and reopened after a
 /// failure or a certificate renewal.
@@ -132,15 +127,8 @@ impl Attempt {
     }
 
     /// Sends the message as a unary RPC.
-    async fn unary<M: Unary>(
-        &self,
-        message: &M,
-        signed: Option<&CommandSignature>,
-    ) -> Result<Response<M::Reply>, Status> {
+    async fn unary<M: Unary>(&self, message: &M) -> Result<Response<M::Reply>, Status> {
         let (mut grpc, mut request) = self.prepare(message).await?;
-        if let Some((at, signature)) = signed {
-            haltgate_wire::admin::signed_command::attach(request.metadata_mut(), *at, signature);
-        }
         let codec = ProstCodec::<M, M::Reply>::default();
         let mut count = self.unanswered.attach(request.metadata_mut());
         let result = grpc.unary(request, path(M::RPC), codec).await;
@@ -157,7 +145,7 @@ impl Attempt {
         {
             return result;
         }
-        let response = Box::pin(self.unary(message, None)).await?;
+        let response = Box::pin(self.unary(message)).await?;
         streams.open(channel, &self.authorization);
         Ok(response)
     }
@@ -272,35 +260,8 @@ impl Pool {
     /// Returns whether a node responds within `timeout`. The request needs no credential, because a
     /// rejection is also a response.
     pub(crate) async fn is_reachable(&self, timeout: Duration) -> bool {
-        let result = self.call(&IdentitiesGetAuthoritiesRequest {}, timeout).await;
+        let result = self.call(&HaltsListRequest::default(), timeout).await;
         result.map_or_else(|status| error_detail(&status).is_some(), |_| true)
-    }
-
-    /// Sends a request once to every node, and yields the results as they arrive.
-    pub(crate) fn call_each<M: Unary>(
-        &self,
-        message: &M,
-        timeout: Duration,
-    ) -> impl futures::Stream<Item = Result<M::Reply, Status>> + Unpin + use<M> {
-        FuturesUnordered::from_iter((0..self.endpoints.len()).map(|node| {
-            let (mut grpc, request) = (
-                Grpc::new(self.connection(node).1.channel),
-                Request::new(message.clone()),
-            );
-            let send = async move {
-                grpc.ready()
-                    .await
-                    .map_err(|error| Status::unknown(causes(&error)))?;
-                grpc.unary(request, path(M::RPC), ProstCodec::<M, M::Reply>::default())
-                    .await
-            };
-            async move {
-                let result = tokio::time::timeout(timeout, send).await;
-                result
-                    .map_err(|_| Status::unavailable("request timed out"))?
-                    .map(Response::into_inner)
-            }
-        }))
     }
 
     /// Starts at a random node, so that a fleet's connections are spread over the cluster.
@@ -368,22 +329,13 @@ impl Pool {
     /// Sends a request, and retries it on other nodes after transient failures until `timeout`
     /// expires.
     ///
-    /// The request must be idempotent, because every attempt carries the same request ID. An admin
-    /// command from a user is signed with the certificate's key.
+    /// The request must be idempotent, because every attempt carries the same request ID.
     ///
     /// # Errors
     /// Returns a permanent error immediately. On timeout, returns the last error that a node sent,
     /// or otherwise the last connection error.
     pub async fn call<M: Unary>(&self, message: &M, timeout: Duration) -> Result<M::Reply, Status> {
-        let started = Instant::now();
-        let signed = match haltgate_wire::admin::signed_command::for_request(message) {
-            Some(command) => Box::pin(self.sign(command, timeout)).await?,
-            None => None,
-        };
-        let remaining = timeout.saturating_sub(started.elapsed());
-        let response = self
-            .send(None, message, signed.as_ref(), RetryPolicy::within(remaining))
-            .await;
+        let response = self.send(None, message, RetryPolicy::within(timeout)).await;
         response.map(Response::into_inner)
     }
 
@@ -394,7 +346,7 @@ impl Pool {
         message: &M,
         policy: RetryPolicy,
     ) -> Result<Response<M::Reply>, Status> {
-        let response = self.send(authorization, message, None, policy).await;
+        let response = self.send(authorization, message, policy).await;
         response
             .inspect(|response| self.follow_leader_hint(response))
             .inspect_err(|status| self.unanswered.record_failure(M::RPC, status))
@@ -434,49 +386,15 @@ impl Pool {
         });
     }
 
-    /// Signs a command. Returns `None` if the certificate does not belong to a user, in which case
-    /// the cluster decides whether to accept the unsigned command.
-    async fn sign(
-        &self,
-        command: AdminCommand,
-        timeout: Duration,
-    ) -> Result<Option<CommandSignature>, Status> {
-        let unusable = |error: OpenError| Status::unauthenticated(error.to_string());
-        let Some(credentials) = self.credentials() else {
-            return Ok(None);
-        };
-        let (_, signer_name) = credentials.name().map_err(unusable)?;
-        if parse_user(&signer_name).is_none() {
-            return Ok(None);
-        }
-        // The signed statement includes the cluster ID, so that it is not valid on another cluster.
-        let request = IdentitiesGetAuthoritiesRequest {};
-        let cluster = self
-            .send(None, &request, None, RetryPolicy::within(timeout))
-            .await?
-            .into_inner()
-            .cluster_id;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let at = Timestamp::from_nanos(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
-        let statement = Statement {
-            cluster,
-            by: signer_name,
-            at,
-            command,
-        };
-        Ok(Some((at, credentials.sign(&statement).map_err(unusable)?)))
-    }
-
     /// Sends a unary request with retries. For a stop command, it starts one retry loop per node,
     /// each `HEDGE_DELAY` after the previous one.
     async fn send<M: Unary>(
         &self,
         authorization: Authorization<'_>,
         message: &M,
-        signed: Option<&CommandSignature>,
         policy: RetryPolicy,
     ) -> Result<Response<M::Reply>, Status> {
-        let invoke = |attempt: Attempt| async move { attempt.unary(message, signed).await };
+        let invoke = |attempt: Attempt| async move { attempt.unary(message).await };
         // Only stop commands are hedged across all nodes.
         if !M::RPC.is_stop() {
             return self.retry(None, authorization, policy, invoke).await;
@@ -708,7 +626,7 @@ fn is_permanent(status: &Status) -> bool {
 
 /// Returns whether a node rejected the request only until a time that it has stated.
 fn is_rate_limit(status: &Status) -> bool {
-    let code = haltgate_wire::Code::RateLimited.as_str();
+    let code = haltgate_protocol::Code::RateLimited.as_str();
     error_detail(status).is_some_and(|error| error.code == code && error.retry_after_ms > 0)
 }
 

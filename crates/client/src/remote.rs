@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_audit::PublicKey;
-use haltgate_wire::ValidationError;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use haltgate_wire::proto::haltgate::audit::v1::{
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_protocol::proto::haltgate::audit::v1::{
     AuditListKeysRequest, AuditStreamRequest, AuditStreamResponse,
 };
-use haltgate_wire::proto::shackle::v1::SessionState;
-use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
+use haltgate_protocol::proto::shackle::v1::SessionState;
+use haltgate_protocol::rpc::{Rpc, ServerStreaming, Unary};
 use tonic::{Code, Status, Streaming};
 
 use crate::bearer_token::{Bearer, TokenSource};
@@ -40,7 +40,7 @@ pub const PROXY_KEY_VARIABLE: &str = "HALTGATE_PROXY_KEY";
 pub enum Authentication {
     /// A client certificate, for the gRPC port.
     Certificate(Credentials),
-    /// A login, for the HTTPS port. It cannot sign commands.
+    /// A login, for the HTTPS port.
     Login {
         /// The CA certificates for verifying the nodes, or `None` for those of the system.
         ca: Option<PathBuf>,
@@ -120,14 +120,14 @@ impl Remote {
     /// Funds an organization with a budget named `total`, which the cluster owns.
     pub async fn set_total_budget(&self, organization: &str, amount: &str) -> Result<(), RequestError> {
         let id = format!("org/{organization}/budget/total");
-        let request = haltgate_wire::admin::budget::set_request(request_id(), &id, amount);
+        let request = haltgate_protocol::admin::budget::set_request(request_id(), &id, amount);
         self.call(request).await.map(drop)
     }
 
     /// Returns all current and retired public signing keys.
     pub async fn signing_keys(&self) -> Result<Vec<PublicKey>, RequestError> {
         let response = self.call(AuditListKeysRequest {}).await?;
-        let keys = response.keys.iter().map(haltgate_wire::audit::key);
+        let keys = response.keys.iter().map(haltgate_protocol::audit::key);
         keys.collect::<Result<_, _>>()
             .map_err(RequestError::InvalidResponse)
     }

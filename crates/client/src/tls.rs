@@ -14,7 +14,6 @@ use std::time::{Duration, SystemTime};
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use haltgate_audit::signed_command::Statement;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
@@ -81,7 +80,7 @@ impl Credentials {
         let roots = roots(&self.ca)?;
         let (chain, key) = (certificates(&self.cert)?, self.private_key()?);
         let intermediates = chain.get(1..).unwrap_or_default();
-        haltgate_wire::cert_chain_limit::check(intermediates)
+        haltgate_protocol::cert_chain_limit::check(intermediates)
             .map_err(|error| malformed(&self.cert, error))?;
         let (domain, _) = self.name()?;
         let verifier = NodeVerifier {
@@ -106,27 +105,6 @@ impl Credentials {
         let id = certificates(&self.cert)?.first().and_then(|leaf| spiffe_id(leaf));
         let reason = "the certificate has no SPIFFE ID, such as spiffe://DOMAIN/org/ORG/agent/AGENT";
         id.ok_or_else(|| malformed(&self.cert, reason))
-    }
-
-    /// Signs an admin command with the certificate's key. TLS uses the same key, which is safe
-    /// because a statement starts with a prefix that no TLS message has.
-    ///
-    /// # Errors
-    /// Fails if the key cannot be read or has an unsupported type.
-    pub fn sign(&self, statement: &Statement) -> Result<Vec<u8>, OpenError> {
-        use SignatureScheme::{ECDSA_NISTP256_SHA256, ECDSA_NISTP384_SHA384, ED25519, RSA_PSS_SHA256};
-        let key = ring::sign::any_supported_type(&self.private_key()?)
-            .map_err(|error| malformed(&self.key, error))?;
-        let signer = key.choose_scheme(&[
-            ECDSA_NISTP256_SHA256,
-            ECDSA_NISTP384_SHA384,
-            ED25519,
-            RSA_PSS_SHA256,
-        ]);
-        let reason = "this key type cannot sign commands; use ECDSA, Ed25519 or RSA";
-        let signer = signer.ok_or_else(|| malformed(&self.key, reason))?;
-        let signature = signer.sign(statement.to_string().as_bytes());
-        signature.map_err(|error| malformed(&self.key, error))
     }
 
     fn private_key(&self) -> Result<PrivateKeyDer<'static>, OpenError> {
@@ -221,7 +199,7 @@ impl ServerCertVerifier for NodeVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        haltgate_wire::cert_chain_limit::check(intermediates).map_err(|error| OtherError(Arc::new(error)))?;
+        haltgate_protocol::cert_chain_limit::check(intermediates).map_err(|error| OtherError(Arc::new(error)))?;
         verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(end_entity)?,
             &self.roots,

@@ -3,9 +3,6 @@
 //! Agents and users send ordinary requests to the node, which computes every verdict and cost. Only
 //! the node's clock is special: it starts a week ago and skips the time between the requests. The
 //! history is therefore a real audit log that can be verified.
-//!
-//! The admin commands in the history are unsigned, because a client signs with the real time, which
-//! the node rejects while its clock is in the past.
 
 pub mod clock;
 pub mod schedule;
@@ -20,10 +17,10 @@ use haltgate_client::{Client, request_id};
 use haltgate_decision::{DurationNs, NanoUsd};
 use haltgate_server::Clock as _;
 use haltgate_terminal::{output, progress};
-use haltgate_wire::admin::budget::set_request;
-use haltgate_wire::guard_config::file;
-use haltgate_wire::proto::haltgate::admin::v1::{self as admin, ApprovalDecision};
+use haltgate_protocol::admin::budget::set_request;
+use haltgate_protocol::proto::haltgate::admin::v1::{self as admin, ApprovalDecision};
 use tokio::task::JoinSet;
+use haltgate_conversions::guard_config::parse_and_validate;
 
 use self::clock::DemoClock;
 use self::schedule::{Calendar, Event};
@@ -182,7 +179,7 @@ impl Simulation {
         let put = admin::GuardsPutRequest {
             request_id: request_id(),
             scope: scope.to_owned(),
-            config: Some(file::parse_and_validate(guard)?),
+            config: Some(parse_and_validate(guard)?),
             source: guard.to_owned(),
             justification: "Initial guard".to_owned(),
             ..admin::GuardsPutRequest::default()

@@ -1,6 +1,6 @@
 //! The admin API as JSON over HTTP (docs/reference/admin-api.md).
 //!
-//! Every unary RPC in the table of `haltgate_wire::rpc`, except those for agents, is served at
+//! Every unary RPC in the table of `haltgate_protocol::rpc`, except those for agents, is served at
 //! `POST /v1/admin/SERVICE/METHOD`. One handler serves all of them. It converts messages with the
 //! protobuf JSON mapping, so a new RPC needs no code here.
 
@@ -17,8 +17,8 @@ use axum::http::uri::PathAndQuery;
 use axum::middleware::from_fn;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use prost_reflect::{
     DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions, Value,
 };
@@ -35,8 +35,8 @@ const BODY_BYTES_MAX: usize = 2 << 20;
 /// The default deadline of a request. It allows for a leader election, because a simple client such
 /// as a pager may not retry.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The headers that are passed to the RPC as metadata.
-const FORWARDED_HEADERS: [&str; 2] = ["grpc-timeout", "haltgate-signature-bin"];
+/// The header that is passed to the RPC as metadata.
+const TIMEOUT_HEADER: &str = "grpc-timeout";
 /// Responses use the field names of the `.proto` files, and include fields with default values.
 pub(crate) const JSON_OPTIONS: SerializeOptions = SerializeOptions::new()
     .use_proto_field_name(true)
@@ -76,10 +76,8 @@ async fn call(rpc: Rpc, client: CallerClient, body: Body) -> Result<Response, Pr
     let mut request = client.request(message);
     request.set_timeout(TIMEOUT);
     let mut headers = std::mem::take(request.metadata_mut()).into_headers();
-    for name in FORWARDED_HEADERS {
-        if let Some(value) = client.headers.get(name) {
-            headers.insert(name, value.clone());
-        }
+    if let Some(value) = client.headers.get(TIMEOUT_HEADER) {
+        headers.insert(TIMEOUT_HEADER, value.clone());
     }
     *request.metadata_mut() = MetadataMap::from_headers(headers);
 
@@ -105,7 +103,7 @@ async fn call(rpc: Rpc, client: CallerClient, body: Body) -> Result<Response, Pr
 
 pub(crate) fn descriptor(rpc: Rpc) -> Option<MethodDescriptor> {
     static POOL: LazyLock<Option<DescriptorPool>> =
-        LazyLock::new(|| DescriptorPool::decode(haltgate_wire::proto::DESCRIPTORS).ok());
+        LazyLock::new(|| DescriptorPool::decode(haltgate_protocol::proto::DESCRIPTORS).ok());
     let (service, name) = rpc.path().split_once('/')?;
     let service = POOL.as_ref()?.get_service_by_name(service)?;
     service.methods().find(|method| method.name() == name)

@@ -19,21 +19,20 @@ mod sign_in;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use haltgate_connection::launch_browser;
 use axum::middleware::{from_fn, from_fn_with_state};
 use haltgate_client::remote::{Remote, RequestError};
 use haltgate_client::{Credentials, OpenError};
 use haltgate_console::{AuthenticatedUser, Login};
 use haltgate_server::auth::rbac::{Target, permits};
-use haltgate_server::identity::Identity;
+use haltgate_decision::identity::Identity;
 use haltgate_terminal::output::{self, outln};
 use haltgate_terminal::{Diagnostic, ExitStatus};
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::rpc::Rpc;
 use tokio::net::TcpListener;
-use tokio::process::Command;
 use tokio::task::JoinSet;
 
 use self::forwarding::Forwarder;
@@ -88,7 +87,7 @@ impl LoopbackConsole {
     ) -> Result<Self, ConsoleError> {
         // Every role may send this request. It reports connection problems in the terminal, before
         // the browser opens.
-        let probe = haltgate_wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest {};
+        let probe = haltgate_protocol::proto::haltgate::admin::v1::HaltsListRequest::default();
         user.remote.call(probe).await?;
         let approver = approver.filter(|approver| approver.identity != user.identity);
         let identities = match &approver {
@@ -210,25 +209,4 @@ async fn bind(requested: u16) -> io::Result<(u16, Vec<TcpListener>)> {
         }
     }
     Err(ErrorKind::AddrInUse.into())
-}
-
-/// Starts the program in `BROWSER`, or else the desktop's default browser. Returns whether a program
-/// was started.
-pub fn launch_browser(url: &str) -> bool {
-    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-    // Without a display, `xdg-open` would start a text browser, which would consume the link.
-    let has_display = ["DISPLAY", "WAYLAND_DISPLAY"]
-        .into_iter()
-        .any(|name| variable(name).is_some());
-    let program = match variable("BROWSER") {
-        Some(program) => program,
-        None if cfg!(target_os = "macos") => "open".into(),
-        None if has_display => "xdg-open".into(),
-        None => return false,
-    };
-    let mut command = Command::new(program);
-    // The browser gets its own process group, so that Ctrl+C in the terminal does not close it.
-    command.arg(url).stdin(Stdio::null()).process_group(0);
-    output::silence(&mut command, Stdio::null());
-    command.spawn().is_ok()
 }

@@ -1,9 +1,7 @@
 //! `haltgate private-node`: the node that an SDK starts as a child process in local mode.
 //! docs/reference/private-node.md describes the protocol between the two.
 //!
-//! The sockets and credentials are in a temporary directory. A data directory contains the store
-//! and the CA, which must outlive the process because the audit log records it as the authority
-//! for signed commands.
+//! The sockets and credentials are in a temporary directory. A data directory contains the store.
 //!
 //! The node detects its parent's exit through a pipe, and also polls the process ID, because forked
 //! workers can keep the pipe open. Unlike `PR_SET_PDEATHSIG`, this is portable and independent of
@@ -19,18 +17,19 @@ use std::time::{Duration, Instant};
 use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use haltgate_client::{Credentials, request_id};
 use haltgate_server::{Config, PrivateNode, PrivateOptions};
-use haltgate_terminal::{file_error, output};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{file_error, output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use rustix::fs::Mode;
 use rustix::process::{Signal, getpid, getppid, kill_process, umask};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
+use haltgate_connection::files::{RuntimeDir, create_private_dir};
+use haltgate_connection::pki::{CertificateAuthority, CertificateSpec};
+use haltgate_connection::{STARTUP_TIMEOUT, local_cluster};
 
-use crate::files::{RuntimeDir, create_private_dir};
-use crate::pki::{CertificateAuthority, CertificateSpec};
+use crate::config_error;
 use crate::requests::open_console;
-use crate::{NodeError, STARTUP_TIMEOUT, local_cluster};
 
 /// The version of the protocol between an SDK and this command.
 const PROTOCOL: u32 = 1;
@@ -92,10 +91,10 @@ pub struct Options {
 }
 
 /// Runs the node until its parent process ends or stops it.
-pub async fn run(options: Options) -> Result<(), NodeError> {
+pub async fn run(options: Options) -> Result<(), CliError> {
     haltgate_logging::capture_diagnostics(haltgate_logging::LogFormat::Text);
     umask(Mode::RWXG | Mode::RWXO);
-    let shutdown = shutdown_requested().map_err(NodeError::Process)?;
+    let shutdown = shutdown_requested().map_err(CliError::failure)?;
     tokio::pin!(shutdown);
     let dir = RuntimeDir::new(&temp_dir(), DIR_PREFIX)?;
     let (node, _data_dir_lock) = tokio::select! {
@@ -106,7 +105,7 @@ pub async fn run(options: Options) -> Result<(), NodeError> {
         }
     };
     let result = tokio::select! {
-        error = node.failed() => Err(NodeError::Run(error)),
+        error = node.failed() => Err(CliError::failure(error)),
         () = shutdown => Ok(()),
     };
     // Remove the credentials first, because the shutdown may not finish.
@@ -119,22 +118,18 @@ pub async fn run(options: Options) -> Result<(), NodeError> {
 }
 
 /// Starts the node and prints the line for the parent. Also returns the data directory's lock.
-async fn start(options: &Options, dir: &Path) -> Result<(PrivateNode, Option<File>), NodeError> {
+async fn start(options: &Options, dir: &Path) -> Result<(PrivateNode, Option<File>), CliError> {
     let recording = std::env::var(RECORDING_VARIABLE).ok();
     let overrides = recording.map(|value| (RECORDING_VARIABLE.to_owned(), value));
-    let mut config = Config::parse(SETTINGS, Path::new("private node"), dir, overrides.into_iter())?;
+    let mut config = Config::parse(SETTINGS, Path::new("private node"), dir, overrides.into_iter()).map_err(config_error)?;
     let mut lock = None;
-    let authority = match &options.data_dir {
-        None => CertificateAuthority::create(dir)?,
-        Some(data_dir) => {
-            let data_dir = std::path::absolute(data_dir).map_err(file_error(data_dir))?;
-            lock = Some(lock_data_dir(&data_dir).await?);
-            config.node.data_dir = data_dir.join("store");
-            persistent_authority(&data_dir.join("authority"))?
-        }
-    };
-    let authority_dir = config.node.data_dir.with_file_name("authority");
-    config.node.protected_paths = vec![dir.to_owned(), authority_dir];
+    if let Some(data_dir) = &options.data_dir {
+        let data_dir = std::path::absolute(data_dir).map_err(file_error(data_dir))?;
+        lock = Some(lock_data_dir(&data_dir).await?);
+        config.node.data_dir = data_dir.join("store");
+    }
+    let authority = CertificateAuthority::create(dir)?;
+    config.node.protected_paths = vec![dir.to_owned()];
     config.tls.ca = authority.cert_path();
     config.listen.https = options
         .console
@@ -148,14 +143,14 @@ async fn start(options: &Options, dir: &Path) -> Result<(PrivateNode, Option<Fil
             .then(|| u64::from(options.memory_mib) << 20),
         clock: None,
     };
-    let node = PrivateNode::start(config, server_options).await?;
+    let node = PrivateNode::start(config, server_options).await.map_err(CliError::failure)?;
     let announcement = announcement(dir, &authority.cert_path(), options.console).await?;
     output::announce(&announcement.to_string());
     Ok((node, lock))
 }
 
 /// Issues the API key, and returns everything that the parent needs to use the node.
-async fn announcement(dir: &Path, ca: &Path, has_console: bool) -> Result<Value, NodeError> {
+async fn announcement(dir: &Path, ca: &Path, has_console: bool) -> Result<Value, CliError> {
     let url = |socket: &str| format!("unix://{}", dir.join(socket).display());
     let credentials = |name: &str| Credentials {
         ca: ca.to_owned(),
@@ -187,7 +182,7 @@ async fn announcement(dir: &Path, ca: &Path, has_console: bool) -> Result<Value,
 }
 
 /// Revokes the API keys of earlier starts with the same data directory, and issues a new one.
-async fn replace_api_key(remote: &Remote) -> Result<String, NodeError> {
+async fn replace_api_key(remote: &Remote) -> Result<String, CliError> {
     let earlier = remote.list(admin::CredentialsListRequest::default()).await?;
     for key in earlier.into_iter().filter(|key| key.identity == AGENT) {
         let revoke = admin::CredentialsRevokeRequest {
@@ -208,7 +203,7 @@ async fn replace_api_key(remote: &Remote) -> Result<String, NodeError> {
     Ok(remote.call(issue).await?.key)
 }
 
-fn issue_certificates(authority: &CertificateAuthority, dir: &Path) -> Result<(), NodeError> {
+fn issue_certificates(authority: &CertificateAuthority, dir: &Path) -> Result<(), CliError> {
     let hosts = local_cluster::hosts();
     for (name, identity) in CERTIFICATES {
         let spec = CertificateSpec {
@@ -223,24 +218,8 @@ fn issue_certificates(authority: &CertificateAuthority, dir: &Path) -> Result<()
     Ok(())
 }
 
-/// Opens the CA in `dir`. A missing CA is created under another name first, so that an interrupted
-/// start does not leave half of it.
-fn persistent_authority(dir: &Path) -> Result<CertificateAuthority, NodeError> {
-    if !dir.exists() {
-        let unfinished = dir.with_extension("part");
-        let _ = std::fs::remove_dir_all(&unfinished);
-        CertificateAuthority::create(&unfinished)?;
-        let sync = |name| File::open(unfinished.join(name))?.sync_all();
-        sync("ca.key")
-            .and_then(|()| sync("ca.crt"))
-            .and_then(|()| std::fs::rename(&unfinished, dir))
-            .map_err(file_error(dir))?;
-    }
-    Ok(CertificateAuthority::open(dir)?)
-}
-
 /// Creates the data directory if necessary, and locks it.
-async fn lock_data_dir(dir: &Path) -> Result<File, NodeError> {
+async fn lock_data_dir(dir: &Path) -> Result<File, CliError> {
     create_private_dir(dir)?;
     let (path, started) = (dir.join("node.lock"), Instant::now());
     let lock = File::create(&path).map_err(file_error(&path))?;
@@ -249,7 +228,9 @@ async fn lock_data_dir(dir: &Path) -> Result<File, NodeError> {
             Ok(()) => return Ok(lock),
             Err(TryLockError::Error(error)) => return Err(file_error(&path)(error).into()),
             Err(TryLockError::WouldBlock) if started.elapsed() >= DATA_DIR_TIMEOUT => {
-                return Err(NodeError::DataDirInUse(dir.to_owned()));
+                let message = format!("the data directory {} is in use by another node", dir.display());
+                let hint = "stop the program that uses it, or give each program its own directory";
+                return Err(CliError::failure(message).with_hint(hint));
             }
             Err(TryLockError::WouldBlock) => sleep(DATA_DIR_POLL_INTERVAL).await,
         }

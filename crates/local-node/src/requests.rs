@@ -6,13 +6,14 @@ use std::time::Duration;
 use haltgate_client::remote::{Remote, RequestError};
 use haltgate_client::{Credentials, request_id};
 use haltgate_server::Config;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::CliError;
 
-use crate::NodeError;
+use crate::config_error;
 
 /// Bootstraps the cluster through the configured node, authenticating with that node's certificate.
-pub async fn bootstrap(config: &Path, timeout: Duration) -> Result<admin::ClusterInitResponse, NodeError> {
-    let config = Config::load(config)?;
+pub async fn bootstrap(config: &Path, timeout: Duration) -> Result<admin::ClusterInitResponse, CliError> {
+    let config = Config::load(config).map_err(config_error)?;
     let credentials = Credentials {
         ca: config.tls.ca.clone(),
         cert: config.tls.cert.clone(),
@@ -29,6 +30,5 @@ pub async fn bootstrap(config: &Path, timeout: Duration) -> Result<admin::Cluste
 
 /// Creates a single-use link with which the current user signs in to a node's console.
 pub async fn open_console(remote: &Remote) -> Result<admin::CredentialsOpenConsoleResponse, RequestError> {
-    let secret = haltgate_server::ConsoleToken::generate().secret().to_owned();
-    remote.call(admin::CredentialsOpenConsoleRequest { secret }).await
+    remote.call(admin::CredentialsOpenConsoleRequest {}).await
 }

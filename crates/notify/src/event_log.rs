@@ -51,13 +51,7 @@ impl EventLog {
             return Page::new();
         };
         entries.retain(|entry| config::event_of(entry).is_some() && !message::is_redundant(entry, node));
-        let shrink = |entry| {
-            Arc::new(Entry {
-                facts: None,
-                signed_command: None,
-                ..entry
-            })
-        };
+        let shrink = |entry| Arc::new(Entry { facts: None, ..entry });
         let page = Page::from_iter(entries.into_iter().chain([last]).map(shrink));
         self.cache.lock().insert(from, page.clone());
         page

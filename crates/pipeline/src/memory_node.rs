@@ -7,12 +7,11 @@ use haltgate_decision::{Signals, Timestamp, Verdict};
 use haltgate_inspect::Inspectors;
 use haltgate_state_machine::command::{Init, PreExec, Principal};
 use haltgate_state_machine::row::{Key, Read as _, Row};
-use haltgate_state_machine::{
-    Batch, Change, Command, Event, Guard, Overlay, Position, Reply, VERSION, query,
-};
-use haltgate_wire::RpcError;
-use haltgate_wire::agent::report::{self, ParsedReport};
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_state_machine::{Batch, Change, Command, Event, Guard, Overlay, Position, Reply, VERSION, query};
+use haltgate_protocol::RpcError;
+use haltgate_conversions::agent::report::{self, ParsedReport};
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_conversions::refusal_error;
 
 use crate::evaluate::{Protected, dry_run, evaluate_call, expect_verdict};
 use crate::prices::PriceTable;
@@ -68,7 +67,6 @@ impl MemoryNode {
             by,
             default_guard: guard,
             allow_unbudgeted_organizations: true,
-            authorities: None,
         }))?;
         Ok(node)
     }
@@ -130,12 +128,12 @@ impl MemoryNode {
             true => dry_run(&self.rows, self.index, &call, rules).map_err(RpcError::internal)??,
             false => expect_verdict(self.propose(PreExec { rules, ..call })?)?,
         };
-        let mut response = haltgate_wire::agent::pre_exec_response(&reply);
+        let mut response = haltgate_conversions::agent::pre_exec_response(&reply);
         response.request_id.clone_from(&message.request_id);
         if let (Verdict::Hitl, Some(id)) = (reply.verdict, &reply.approval_id)
             && let Some(approval) = self.rows.approval(id).map_err(RpcError::internal)?
         {
-            response.approval_expires_at_ns = haltgate_wire::agent::nanoseconds(approval.expires_at);
+            response.approval_expires_at_ns = haltgate_protocol::agent::nanoseconds(approval.expires_at);
         }
         Ok((response, signals))
     }
@@ -174,7 +172,6 @@ impl MemoryNode {
             seed: self.seed.wrapping_add(index.into()).to_le_bytes(),
             version: VERSION,
             authenticated_by_node: Vec::new(),
-            clock: None,
             commands: vec![command],
         };
         let mut overlay = Overlay::over(&self.rows);
@@ -197,7 +194,7 @@ impl MemoryNode {
         self.output.entries.append(&mut applied.entries);
         self.output.events.append(&mut applied.events);
         match applied.replies.pop() {
-            Some(Reply::Refused(refusal)) => Err(refusal.into()),
+            Some(Reply::Refused(refusal)) => Err(refusal_error(refusal)),
             reply => Ok(reply),
         }
     }

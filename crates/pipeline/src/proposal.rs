@@ -5,16 +5,16 @@ use haltgate_state_machine::command::{
     ChangeBudget, ChangeChannel, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport,
     EndConsole, EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec,
     PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn, ResetLatch,
-    RetireKey, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetIssuer, SetPriceTable,
+    RetireKey, RevealSecrets, RevokeCredential, RevokeToken, SetIssuer, SetPriceTable,
     SetRevocation, ViewArguments,
 };
-use haltgate_state_machine::command::{ChargeOutageUsage, RenewProxyLease};
 use haltgate_state_machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
 };
 use haltgate_state_machine::row::{Fault, Read as _, Rows, SessionStatus};
 use haltgate_state_machine::{Applied, Batch, Command, Guard, Overlay, Position, Reply};
-use haltgate_wire::RpcError;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::refusal_error;
 
 /// A command that is proposed on behalf of a caller.
 pub trait Proposal: Sized {
@@ -31,7 +31,7 @@ pub trait Proposal: Sized {
 /// Converts the state machine's reply to the result of proposal `P`.
 pub fn parse_reply<P: Proposal>(reply: Option<Reply>) -> Result<P::Output, RpcError> {
     if let Some(Reply::Refused(refusal)) = reply {
-        return Err(refusal.into());
+        return Err(refusal_error(refusal));
     }
     // A mismatched reply is a bug. Fail closed.
     let mismatch =
@@ -71,8 +71,6 @@ proposals! {
     PreExec     => PreExec     { Reply::Verdict(value) => Ok(value), Reply::Reevaluate(at) => Err(at) } -> PreExecOutcome;
     PostExec    => PostExec    { Reply::Settled(value) => value } -> Settled;
     EndSession  => EndSession  { Reply::Session(value, _) => value } -> SessionStatus;
-    RenewProxyLease => RenewProxyLease { Reply::Done(value) => value } -> CommitPosition;
-    ChargeOutageUsage => ChargeOutageUsage { Reply::Settled(value) => value } -> Settled;
     RenewHolds  => RenewHolds  { Reply::Done(value) => value } -> CommitPosition;
     Redeem      => Redeem      { Reply::Redeemed(value) => value } -> Redeemed;
     Decide      => Decide      { Reply::Approval(value) => value } -> ApprovalReply;
@@ -93,7 +91,6 @@ proposals! {
     RetireKey   => RetireKey   { Reply::Done(value) => value } -> CommitPosition;
     SetIssuer   => SetIssuer   { Reply::Done(value) => (value, false), Reply::NeedsSecondApprover(value) => (value, true) } -> (CommitPosition, bool);
     SetPriceTable => SetPriceTable { Reply::Done(value) => value } -> CommitPosition;
-    SetAuthorities => SetAuthorities { Reply::Done(value) => value } -> CommitPosition;
     SetRevocation  => SetRevocation  { Reply::Done(value) => (value, false), Reply::NeedsSecondApprover(value) => (value, true) } -> (CommitPosition, bool);
     IssueCredential  => IssueCredential  { Reply::Issued(value) => value } -> Issued;
     IssuePersonalKey => IssuePersonalKey { Reply::Issued(value) => value } -> Issued;
@@ -125,7 +122,6 @@ pub fn simulate<R: Rows>(
         seed: crate::random_bytes(),
         version: cluster.version,
         authenticated_by_node: Vec::new(),
-        clock: None,
         commands: vec![command],
     };
     // Use the current Raft term. The state machine would treat any other term as a leader change

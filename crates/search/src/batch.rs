@@ -6,8 +6,8 @@ use foldhash::HashMap;
 use haltgate_audit::facts::{Map as _, Usage};
 use haltgate_audit::{ChainHead, Detail, Entry, Kind};
 use haltgate_decision::Verdict;
-use haltgate_wire::agent::nanoseconds;
-use haltgate_wire::proto::haltgate::audit::v1::AuditSession;
+use haltgate_protocol::agent::nanoseconds;
+use haltgate_protocol::proto::haltgate::audit::v1::AuditSession;
 use rusqlite::{Connection, params};
 
 use crate::database::{Call, Database, SELECT_CALL, SELECT_SESSION, Session};
@@ -57,8 +57,7 @@ impl Batch {
             let Some(last) = read.last() else { break };
             (next, head) = (last.sequence + 1, Some(ChainHead::at(last)));
             for mut entry in read {
-                // Guards and signatures are large, and the index does not use them.
-                entry.signed_command = None;
+                // Guards are large, and the index does not use them.
                 if entry.guard_body().is_some() {
                     entry.facts = None;
                 }

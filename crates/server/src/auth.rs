@@ -9,10 +9,8 @@
 //!   open.
 //! - [`rbac`] implements role-based access control and tenant isolation.
 //! - `failure_audit` records authorization failures in the audit log.
-//! - `command_signing_cas` reads the CAs whose certificates may sign admin commands.
 
 pub(crate) mod admission;
-pub(crate) mod command_signing_cas;
 pub(crate) mod failure_audit;
 pub mod rbac;
 pub(crate) mod revocation;

@@ -1,5 +1,5 @@
 //! Creates a new cluster from a backup, in the data directory of a stopped node
-//! (docs/internals/specification.md, section 24).
+//! (docs/internals/specification.md, section 23).
 
 use std::time::Duration;
 
@@ -9,17 +9,16 @@ use haltgate_decision::Digest;
 use haltgate_state_machine::command::{Principal, RegisterKey, SetRevocation};
 use haltgate_state_machine::restore::Restore;
 use haltgate_store::{Backup, RestoreTarget, StoreError};
-use haltgate_wire::admin;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
+use haltgate_conversions::admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::net::TcpStream;
+use haltgate_archive::key_file;
 
-use crate::auth::command_signing_cas;
 use crate::config::Config;
 use crate::identity::revocation_key::parse_revocation;
 use crate::server::{RunError, create_private_dir};
-use crate::tasks::audit_signing_key;
 
 /// The timeout of the connection attempt that checks whether a member is still running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,21 +39,19 @@ pub async fn restore(
     on_progress: impl Fn(u64, u64),
 ) -> Result<String, RunError> {
     check_restore(config, &justification, revoked).await?;
-    let authorities = command_signing_cas::initial(config).map_err(|reason| restore_error(&reason))?;
     // Make the files that the restore creates private to this user.
     umask(Mode::RWXG | Mode::RWXO);
     create_private_dir(&config.node.data_dir);
     let restoring = RestoreTarget::begin(&config.node.data_dir)?;
     // The restored cluster gets a new ID, the chain ID, which is derived from random bytes and this
     // node's public audit signing key.
-    let public = Signer::from_seed(&audit_signing_key::load_or_create(&config.signing_key())?).public();
+    let public = Signer::from_seed(&key_file::load_or_create(&config.signing_key())?).public();
     let mut random = [0; 8];
     SystemEntropy.fill(&mut random);
     let chain_id = haltgate_audit::crypto::signer::chain_id(&random, &public);
     let member = config.member();
     let restore = Restore {
         revocations: revocations(config, &chain_id, &justification, revoked)?,
-        authorities: Some(authorities),
         chain_id,
         by: principal(config),
         justification,
@@ -77,9 +74,8 @@ pub async fn restore(
 pub async fn check_restore(config: &Config, justification: &str, revoked: &[String]) -> Result<(), RunError> {
     admin::justification(justification).map_err(|invalid| restore_error(&invalid))?;
     revocations(config, "check", justification, revoked)?;
-    command_signing_cas::initial(config).map_err(|reason| restore_error(&reason))?;
     if let Some(supplied) = config.audit.signing_key.as_ref().filter(|path| path.exists()) {
-        audit_signing_key::load_or_create(supplied)?;
+        key_file::load_or_create(supplied)?;
     }
     // Prevent split brain: two clusters would each spend the same budgets and have separate kill
     // switches.

@@ -19,8 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use haltgate_audit::signed_command::{Signature, Statement};
-use haltgate_cluster::{Clock as _, Node, Priority, SystemClock, Unavailable};
+use haltgate_cluster::{Node, Priority, Unavailable};
 use haltgate_decision::SessionId;
 use haltgate_notify::{Network, Notifier};
 use haltgate_pipeline::evaluate::Protected;
@@ -28,11 +27,12 @@ use haltgate_pipeline::prices::PriceTable;
 use haltgate_pipeline::proposal::{parse_reply, simulate};
 use haltgate_search::{AuditIndex, Indexer};
 use haltgate_state_machine::row::{Read as _, Session};
-use haltgate_state_machine::{Command, Overlay, Refusal, Reply};
+use haltgate_state_machine::{Overlay, Refusal, Reply};
 use haltgate_store::StateView;
-use haltgate_wire::RpcError;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::rpc::Rpc;
 use tokio::sync::Semaphore;
+use haltgate_conversions::{refusal_error, session_not_found};
 
 use crate::auth::admission::{Admission, RequestContext};
 use crate::auth::failure_audit::AuthFailureLog;
@@ -44,7 +44,6 @@ use crate::limits::connections::ConnectionTable;
 use crate::limits::fair_scheduler;
 use crate::limits::load_shed::InFlightGuard;
 use crate::limits::pools::Pools;
-use crate::limits::request_body::STREAM_BUFFER_BYTES_MAX;
 use crate::limits::token_bucket::BoundedSet;
 use crate::state::cluster_access::{ClusterAccess, log_index, storage_error};
 use crate::state::disk_share::{DiskShare, WritePermission};
@@ -125,7 +124,6 @@ impl ServerState {
                 failures: Arc::new(AuthFailureLog::new(node.clone())),
                 revocation: Arc::new(RevocationChecker::new(node.clone(), Arc::clone(&tls))),
                 in_flight: pools.create("in_flight", config.limits.in_flight),
-                stream_buffer: pools.create("stream_memory", STREAM_BUFFER_BYTES_MAX),
                 streams: pools.create("streams", config.limits.connections),
                 connections: ConnectionTable::for_clients(connections, &pools),
                 pools,
@@ -179,23 +177,6 @@ impl ServerState {
         Ok(ctx)
     }
 
-    /// Admits one request of a `PreExecStream`. Where a unary call would be rejected by a limit,
-    /// this waits until there is capacity. The stream admits no further requests in the meantime,
-    /// which provides backpressure.
-    pub async fn admit_streamed(
-        &self,
-        caller: &Arc<Caller>,
-        session: &str,
-        timeout: Duration,
-    ) -> Result<RequestContext, RpcError> {
-        self.limits.wait_for_call(caller, session).await;
-        let permit = self.admission.in_flight.acquire(&caller.quota_key, 1).await;
-        let mut ctx = self.admission.authorize(caller, Rpc::PreExecStream, timeout)?;
-        ctx.permit = Some(Arc::new(permit));
-        self.cluster.check_in_service()?;
-        Ok(ctx)
-    }
-
     /// Checks that the session exists and belongs to the caller. The state machine also checks this,
     /// but rejecting the request here saves a log entry.
     pub async fn check_session_owner(&self, ctx: &RequestContext, id: &SessionId) -> Result<(), RpcError> {
@@ -214,7 +195,7 @@ impl ServerState {
             Some(session) => Some(session),
             None => Box::pin(self.cluster.read(ctx, |view| view.session(id))).await?,
         };
-        let session = session.ok_or(Refusal::SessionNotFound)?;
+        let session = session.ok_or_else(session_not_found)?;
         self.admission.check_may_act_on(ctx, id, &session)?;
         self.session_owners.insert(key);
         Ok(())
@@ -247,17 +228,15 @@ impl ServerState {
         if !ctx.rpc.is_agent_rpc() && ctx.identity.organization().is_some() {
             self.limits.check_admin_command(ctx).await?;
         }
-        // A streamed call waits for space in a full queue instead of failing.
-        let priority = match ctx.rpc {
-            Rpc::PreExecStream => Priority::RetryIfFull,
-            // Members must not compete with the kill switch for the urgent queue.
-            _ if ctx.identity.is_member() => Priority::Call,
-            rpc => rbac::priority(rpc),
+        // Members must not compete with the kill switch for the urgent queue.
+        let priority = match ctx.identity.is_member() {
+            true => Priority::Call,
+            false => rbac::priority(ctx.rpc),
         };
-        let command = sign_for_browser(&self.node, ctx, proposal.command());
+        let command = proposal.command();
         command
             .check_guard_sizes()
-            .map_err(haltgate_state_machine::Refusal::from)?;
+            .map_err(|error| refusal_error(error.into()))?;
         let permission = self.disk_share.check(ctx.rpc, &command)?;
         if permission == WritePermission::ProposeIfTighter
             && let Some(organization) = command.by().and_then(|by| by.organization.as_ref())
@@ -291,22 +270,4 @@ impl std::fmt::Debug for ServerState {
             .field("node", &self.config.node.id)
             .finish_non_exhaustive()
     }
-}
-
-/// Signs the admin command of a console user. The browser does not sign commands itself, so the node
-/// signs with the key that it derives from the browser's token.
-fn sign_for_browser(node: &Node, ctx: &RequestContext, mut command: Command) -> Command {
-    if let PresentedCredential::Console(_, key) = &ctx.caller.credential
-        && let Some(admin_command) = haltgate_state_machine::signed_command::from_command(&command)
-        && let Some(principal) = command.by_mut()
-    {
-        let statement = Statement {
-            cluster: node.cluster_id(),
-            by: principal.name.clone(),
-            at: SystemClock::default().now(),
-            command: admin_command,
-        };
-        principal.signature = Some(Box::new(Signature::from_browser_key(key, &statement)));
-    }
-    command
 }

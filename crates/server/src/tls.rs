@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use haltgate_audit::signed_command::{revocation_keys, serial_revocation_key};
 use haltgate_cluster::{Connecting, Connector, Io};
 use haltgate_store::Member;
 use parking_lot::Mutex;
@@ -34,9 +33,11 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyD
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
+use haltgate_decision::identity::Identity;
 
+use crate::identity;
 use crate::config::TlsSection;
-use crate::identity::Identity;
+use crate::identity::revocation_key::{revocation_keys, serial_revocation_key};
 use crate::telemetry::metrics::{Metrics, Port};
 
 /// How often the files are checked for changes. New handshakes must use a new certificate within 10
@@ -277,8 +278,8 @@ impl TlsMaterial {
         let key = PrivateKeyDer::from_pem_slice(&pem).map_err(malformed(key_file))?;
         let no_certificate = || malformed(cert)("the file contains no certificate");
         let (leaf, intermediates) = chain.split_first().ok_or_else(no_certificate)?;
-        haltgate_wire::cert_chain_limit::check(intermediates).map_err(malformed(cert))?;
-        let identity = Identity::from_certificate(trust_domain, leaf).map_err(malformed(cert))?;
+        haltgate_protocol::cert_chain_limit::check(intermediates).map_err(malformed(cert))?;
+        let identity = identity::from_certificate(trust_domain, leaf).map_err(malformed(cert))?;
         if identity != Identity::Node(node_id) {
             return Err(TlsError::OtherNode {
                 path: cert.clone(),
@@ -425,7 +426,7 @@ pub(crate) fn check_owner_only(key: &Path) -> Result<(), TlsError> {
 }
 
 /// Reads all certificates from a PEM file, which must contain at least one.
-pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     read_pem(path, "certificate")
 }
 
@@ -498,7 +499,7 @@ impl ServerCertVerifier for PeerVerifier {
             now,
             self.provider.signature_verification_algorithms.all,
         )?;
-        let identity = Identity::from_certificate(&self.trust_domain, end_entity);
+        let identity = identity::from_certificate(&self.trust_domain, end_entity);
         let mut keys = revocation_keys(end_entity);
         keys.extend(identity.as_ref().ok().map(ToString::to_string));
         if keys.iter().any(|key| self.revoked.contains(key)) {

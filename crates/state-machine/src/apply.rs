@@ -5,7 +5,7 @@
 //! *refusal* rejects one command, whereas a *fault* stops the node.
 
 use haltgate_audit::Entry;
-use haltgate_audit::signed_command::is_token;
+use haltgate_decision::identity::is_token;
 
 use crate::apply_context::{ApplyContext, ApplyError, ApplyInput, ApplyResult};
 use crate::command::{Batch, Command, Principal};
@@ -15,7 +15,7 @@ use crate::row::reply::Reply;
 use crate::row::{Credential, Fault, IssuerState, Read as _, Revoked, Rows};
 use crate::row_overlay::Overlay;
 use crate::step::audit_usage::UsageCounter;
-use crate::step::{command_signature, credential};
+use crate::step::credential;
 use crate::work_limit::Shares;
 use crate::{op, version};
 
@@ -70,7 +70,6 @@ pub fn apply<'c, R: Rows>(
         ctx.limit_steps();
         let steps_before = ctx.rows.steps().get();
         let admitted = check_not_revoked(&mut ctx, command);
-        let admitted = admitted.and_then(|()| command_signature::check_signature(&mut ctx, command));
         let reply = match admitted.and_then(|()| dispatch(&mut ctx, command)) {
             Ok(reply) => reply,
             Err(ApplyError::Refused(refusal)) => Reply::Refused(refusal),
@@ -115,8 +114,6 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
             command,
             Command::PostExec(_)
                 | Command::RenewHolds(_)
-                | Command::RenewProxyLease(_)
-                | Command::ChargeOutageUsage(_)
         )
     {
         return Err(ctx.permission_denied(caller, AccessError::Cluster));
@@ -178,8 +175,6 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::PostExec(report) => op::post_exec::apply(ctx, report),
         Command::RecordHeartbeats(heartbeats) => op::session::record_heartbeats(ctx, heartbeats),
         Command::RenewHolds(renew) => op::session::renew_holds(ctx, renew),
-        Command::RenewProxyLease(renew) => op::proxy_lease::renew(ctx, renew),
-        Command::ChargeOutageUsage(charge) => op::post_exec::outage::apply(ctx, charge),
         Command::EndSession(end) => op::session::end(ctx, end),
         Command::FireTimers => op::fire_timers::apply(ctx),
         Command::ChangeBudget(change) => op::budget::apply(ctx, change),
@@ -209,7 +204,6 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::ReconcileCall(command) => op::open_call::reconcile(ctx, command),
         Command::RetireKey(retire) => op::audit_log::retire_key(ctx, retire),
         Command::SetRevocation(command) => op::set_revocation::apply(ctx, command),
-        Command::SetAuthorities(set) => op::cluster::set_authorities(ctx, set),
         Command::SetPriceTable(set) => op::cluster::set_price_table(ctx, set),
         Command::IssueCredential(command) => op::api_key::issue(ctx, command),
         Command::RevokeCredential(command) => op::api_key::revoke(ctx, command),

@@ -23,7 +23,6 @@ use crate::row::{
 };
 use crate::row_overlay::RowsMut;
 use crate::scope::Scope;
-use crate::signed_command;
 use crate::work_limit::{AUDIT_ENTRY_STEPS, COMMAND_STEPS_MAX};
 
 /// The position of a batch in the Raft log.
@@ -125,10 +124,6 @@ pub(crate) struct ApplyContext<'t> {
     credential: Option<&'t CredentialId>,
     /// Whether that credential's last use is old enough to be updated.
     pub is_last_use_outdated: bool,
-    /// The proof that the user signed the current command, if it has a valid one.
-    pub proof: Option<String>,
-    /// The real time according to the Raft voters. See [`Batch::clock`].
-    clock: Option<Timestamp>,
     /// The number of random values that the current command has generated.
     random_count: u32,
     /// The audit entries that this batch has appended so far.
@@ -163,8 +158,6 @@ impl<'t> ApplyContext<'t> {
             authenticated_by_node: None,
             credential: None,
             is_last_use_outdated: false,
-            proof: None,
-            clock: None,
             random_count: 0,
             entries: Vec::new(),
             deferred_entries: Vec::new(),
@@ -189,7 +182,6 @@ impl<'t> ApplyContext<'t> {
         if ordinal == 0 {
             self.entries.reserve(batch.commands.len());
         }
-        (self.proof, self.clock) = (None, batch.clock);
         let index = usize::try_from(ordinal).unwrap_or(usize::MAX);
         self.authenticated_by_node = batch.authenticated_by_node.get(index).and_then(Option::as_ref);
         let by = batch.commands.get(index).and_then(Command::by);
@@ -217,12 +209,6 @@ impl<'t> ApplyContext<'t> {
     /// Returns the current log time.
     pub fn now(&self) -> Timestamp {
         self.cluster.now
-    }
-
-    /// Returns the best estimate of the real time: log time, or the voters' time if log time is
-    /// ahead of it.
-    pub fn clock(&self) -> Timestamp {
-        self.clock.map_or(self.now(), |clock| clock.min(self.now()))
     }
 
     /// Returns the active state machine version.
@@ -533,10 +519,6 @@ impl<'t> ApplyContext<'t> {
         entry.authenticated_by_node = self.authenticated_by_node.cloned().unwrap_or_default();
         if let Some(credential) = self.credential {
             credential.as_str().clone_into(&mut entry.credential_id);
-        }
-        // Attach the user's signature only to the kinds of entry that record a signed command.
-        if self.proof.is_some() && signed_command::from_entry(&entry).is_some() {
-            entry.signed_command.clone_from(&self.proof);
         }
         self.chain.head.append(&mut entry);
         // The frontier is the right edge of the Merkle tree over all entries.

@@ -19,7 +19,7 @@ mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use haltgate_audit::signed_command::user_name;
+use haltgate_decision::identity::user_name;
 use haltgate_decision::{
     AgentId, ApprovalId, CredentialId, GuardId, Keyword, NanoUsd, OrganizationId, RequestId, SessionId,
     Timestamp,

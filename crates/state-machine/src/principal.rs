@@ -2,13 +2,10 @@
 
 use std::fmt;
 
-use haltgate_audit::signed_command::{Signature, TOKEN_SEPARATOR, parse_user};
+use haltgate_decision::identity::{AgentPattern, Identity, TOKEN_SEPARATOR, parse_user};
 use haltgate_decision::{
     AgentId, AttributeValue, Attribution, CredentialId, Keyword, OrganizationId, SessionId,
 };
-
-/// The reserved organization in which kill switch drills run. No certificate belongs to it.
-pub const PROBE_ORGANIZATION: &str = "haltgate.probe";
 
 haltgate_decision::stored! {
     /// A caller's identity, which the receiving node took from a client certificate, an API key or
@@ -22,8 +19,6 @@ haltgate_decision::stored! {
         2 agents: Vec<AgentPattern>,
         /// The API key or console token that the caller presented instead of a certificate.
         3 credential: Option<CredentialId>,
-        /// The user's signature over the enclosing command. It is never stored in a row.
-        4 signature: Option<Box<Signature>>,
         /// The keys other than `name` under which a certificate can be revoked: its serial
         /// number and its public key. To keep commands small, an agent has them only in PreExec and
         /// Delegate.
@@ -56,16 +51,24 @@ haltgate_decision::stored! {
         /// The user.
         1 user: Option<AttributeValue>,
     }
+}
 
-    /// A set of agents within one organization.
-    pub enum AgentPattern {
-        /// The agent with this ID.
-        0 Exact(AgentId),
-        /// All agents whose IDs start with this prefix.
-        1 Prefix(String),
-        /// Permits only this delegated session and its descendants. The pattern matches no agent
-        /// ID, so `may_act_as` rejects the caller.
-        140 Delegated(SessionId),
+impl From<&Identity> for Principal {
+    fn from(identity: &Identity) -> Self {
+        Self {
+            name: identity.to_string(),
+            organization: identity.organization().cloned(),
+            agents: match identity {
+                Identity::Agent(_, agent) => vec![AgentPattern::Exact(agent.clone())],
+                Identity::Sidecar { agents, .. } => agents.clone(),
+                Identity::Proxy { .. } | Identity::User { .. } | Identity::Node(_) => Vec::new(),
+            },
+            credential: None,
+            certificate_keys: None,
+            proxy: matches!(identity, Identity::Proxy { .. }).then(|| identity.to_string()),
+            attribution: None,
+            issuer: None,
+        }
     }
 }
 
@@ -101,28 +104,6 @@ impl fmt::Display for SessionOwner {
     }
 }
 
-impl AgentPattern {
-    /// Returns whether the agent is in the set.
-    pub fn matches(&self, agent: &AgentId) -> bool {
-        match self {
-            AgentPattern::Exact(id) => id == agent,
-            AgentPattern::Delegated(_) => false,
-            AgentPattern::Prefix(prefix) => agent.as_str().starts_with(prefix.as_str()),
-        }
-    }
-}
-
-/// Formats the pattern as it appears in a certificate, such as `bot-1` or `bot-*`.
-impl fmt::Display for AgentPattern {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            AgentPattern::Exact(id) => id.fmt(f),
-            AgentPattern::Delegated(id) => write!(f, "session/{id}"),
-            AgentPattern::Prefix(prefix) => write!(f, "{prefix}*"),
-        }
-    }
-}
-
 impl Principal {
     /// Creates the principal of a node, or of a user with a cluster-wide role.
     pub fn cluster_wide(name: impl Into<String>) -> Self {
@@ -131,7 +112,6 @@ impl Principal {
             organization: None,
             agents: Vec::new(),
             credential: None,
-            signature: None,
             certificate_keys: None,
             proxy: None,
             attribution: None,
@@ -146,7 +126,6 @@ impl Principal {
             organization: Some(organization.clone()),
             agents: vec![AgentPattern::Exact(agent.clone())],
             credential: None,
-            signature: None,
             certificate_keys: None,
             proxy: None,
             attribution: None,

@@ -1,4 +1,4 @@
-//! Turns the rows of a backup into the state of a new cluster (section 24 of the specification).
+//! Turns the rows of a backup into the state of a new cluster (section 23 of the specification).
 //!
 //! What happened after the backup was taken is unknown, so the restore is conservative. It engages
 //! a global halt, charges all open holds, ends all sessions and starts a new audit chain.
@@ -11,14 +11,13 @@
 //! deletes rows of the old cluster.
 //!
 //! The cluster gets a new ID. Continuing the old one would roll back the audit chain, which
-//! witnesses treat as an attack, and would make old nodes, tickets and signed commands valid again.
+//! witnesses treat as an attack, and would make old nodes and tickets valid again.
 //!
 //! Any credential may have been revoked after the backup. Service tokens and the roles of issuers
 //! end, because they work during the halt. Logins and personal keys end, because an admin cannot
 //! know which of them their users had revoked. Agents' API keys remain, so that a fleet can resume.
 //! They obtain no ALLOW until an admin has reviewed them and released the halt.
 
-use haltgate_audit::signed_command::TrustStore;
 use haltgate_audit::{ChainHead, Detail, Entry, KeyRing, Kind};
 use haltgate_decision::{CredentialId, Digest, HaltMode, RequestId, SessionId, Timestamp};
 
@@ -28,7 +27,7 @@ use crate::op;
 use crate::row::key::{answer_range, issuer_range, token_index_range};
 use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::{
-    Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SharedGuard, Unsettled,
+    Chain, Credential, Fault, Hold, Key, Read as _, Rows, Session, SharedGuard, Unsettled,
 };
 use crate::row_overlay::Overlay;
 use crate::scope::{GuardScope, Scope};
@@ -56,9 +55,6 @@ pub struct Restore {
     pub backup: Digest,
     /// The identities to revoke before the cluster serves any request.
     pub revocations: Vec<SetRevocation>,
-    /// The command-signing CAs of the new cluster. They replace those in the backup, whose keys may
-    /// have been lost or stolen since.
-    pub authorities: Option<TrustStore>,
 }
 
 /// The result of one restore step, apart from the row changes.
@@ -103,7 +99,6 @@ impl Restore {
             version: ctx.version(),
             commands: Vec::new(),
             authenticated_by_node: vec![Some(self.node.node.clone())],
-            clock: None,
         };
         ctx.begin(&batch, 0);
         let result = match from {
@@ -152,8 +147,7 @@ impl Restore {
         Ok(swept_ranges().into_iter().map(|(first, _)| first).next())
     }
 
-    /// Writes the first entry of the new chain, which names `head`, the end of the old chain. This
-    /// also replaces the command-signing CAs.
+    /// Writes the first entry of the new chain, which names `head`, the end of the old chain.
     fn record_genesis(&self, ctx: &mut ApplyContext<'_>, head: ChainHead) -> Result<(), Fault> {
         let guard = ctx.require::<SharedGuard>(&GuardScope::Default)?;
         let backup = self.backup;
@@ -168,16 +162,8 @@ impl Restore {
             },
             policy_digest: guard.digest().as_bytes().to_vec(),
             facts: Some(guard.body().into()),
-            signed_command: self
-                .authorities
-                .as_ref()
-                .map(|trust_store| trust_store.to_command().to_string()),
             ..ctx.entry(Kind::Genesis)
         });
-        match &self.authorities {
-            Some(trust_store) => ctx.save(Record::new((), trust_store.clone())),
-            None => ctx.remove::<TrustStore>(&()),
-        }
         Ok(())
     }
 

@@ -6,7 +6,6 @@ pub(crate) mod audit_usage;
 pub(crate) mod balances;
 pub(crate) mod budget_check;
 pub(crate) mod call_retention;
-pub(crate) mod command_signature;
 pub(crate) mod conversations;
 pub(crate) mod counters_and_breaker;
 pub(crate) mod credential;

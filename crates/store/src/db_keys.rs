@@ -46,7 +46,6 @@ pub(crate) mod table {
     pub const CREDENTIAL_INDEX: u8 = 21;
     pub const CONSOLE_INDEX: u8 = 22;
     pub const CHANNEL: u8 = 23;
-    pub const AUTHORITIES: u8 = 24;
     pub const CURRENT_USAGE: u8 = 40;
     pub const USAGE_PERIOD: u8 = 41;
     pub const USAGE_AGENTS: u8 = 42;
@@ -75,8 +74,6 @@ pub(crate) mod table {
     pub const OVERRIDE: u8 = 184;
     pub const EXHAUSTED_BALANCE: u8 = 185;
     pub const STORED_CHANNEL: u8 = 193;
-    pub const PROXY_LEASES: u8 = 210;
-    pub const STOPPED_RUN: u8 = 211;
     pub const ANSWER: u8 = 220;
     pub const ISSUER: u8 = 230;
     pub const ISSUER_STATE: u8 = 231;
@@ -233,9 +230,6 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
             .number(start.nanos())
             .usage_owner(owner),
         Key::UsageAgents(organization) => writer.byte(table::USAGE_AGENTS).text(organization.as_str()),
-        Key::Authorities => writer.byte(table::AUTHORITIES),
-        Key::ProxyLeases => writer.byte(table::PROXY_LEASES),
-        Key::StoppedRun(id) => writer.byte(table::STOPPED_RUN).run(id),
         Key::Answer((organization, id)) => writer.byte(table::ANSWER).text(organization.as_str()).text(id),
         Key::Issuer(name) => writer.byte(table::ISSUER).text(name.as_str()),
         Key::IssuerState(name) => writer.byte(table::ISSUER_STATE).text(name.as_str()),
@@ -328,9 +322,6 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::CURRENT_USAGE => Key::CurrentUsage(reader.usage_owner()?, reader.usage_name()?),
         table::USAGE_PERIOD => Key::UsagePeriod(reader.interval()?, reader.time()?, reader.usage_owner()?),
         table::USAGE_AGENTS => Key::UsageAgents(reader.organization()?),
-        table::AUTHORITIES => Key::Authorities,
-        table::PROXY_LEASES => Key::ProxyLeases,
-        table::STOPPED_RUN => Key::StoppedRun(reader.run()?),
         table::ISSUER => Key::Issuer(reader.keyword()?),
         table::ISSUER_STATE => Key::IssuerState(reader.keyword()?),
         table::ISSUER_PROPOSAL => Key::IssuerProposal(reader.keyword()?),

@@ -162,7 +162,6 @@ def test_data_directory_keeps_the_spend_and_admits_one_node(start: Start, tmp_pa
         pay(second, 2)
     (key,) = second.admin("access", "api-key", "list")
     assert key["id"] in second.info["api_key"]
-    # Releasing a halt is a signed command, which needs the CA of the first start.
     second.admin("kill", "engage", "global", "--reason=test")
     second.admin("kill", "release", "global", "--reason=test")
     assert second.stop() == ""

@@ -285,27 +285,6 @@ def test_person_counts_once_in_a_two_person_rule(cluster: IssuerCluster) -> None
     assert reason(cluster, key) == ""
 
 
-def test_login_cannot_sign_commands(own_node: IssuerCluster) -> None:
-    own_node.set_issuer("company", own_node.issuer.login_settings())
-    signing = ["access", "command-signing", "set", "--reason=test"]
-    own_node.cli(*signing, "--require-signed-commands=true")
-    ada = User(own_node, "admins", "operators")
-    assert reason(own_node, ada.new_key()) == ""
-    ada.engage()
-    budget: dict[str, Any] = {
-        "budget": "org/acme/own/budget/more",
-        "settings": {"amount": "9"},
-        "justification": "test",
-    }
-    for response in [ada.release(ada.scope), ada.send("budgets/set", **budget)]:
-        assert response.status == 403 and "sign" in str(response.body)
-    assert Browser(ada).submit("/keys", identity="org/acme/agent/bot", days="1") == 403
-
-    own_node.cli(*signing, f"--signing-exempt=org/acme/operator/{ada.name}")
-    ada.call("budgets/set", **budget)
-    assert ada.release(ada.scope).status == 403
-
-
 @pytest.mark.parametrize("stop", ["budget_exceeded", "circuit_open", "run_halted"])
 def test_signing_in_again_lifts_no_stop(cluster: IssuerCluster, stop: str) -> None:
     ada = User(cluster, "operators")

@@ -179,7 +179,7 @@ def test_admin_commands_work_with_a_login(dev: Developer, group: str) -> None:
         ]
     for command in commands:
         dev.run(*command.split())
-    refused = dev.run("access", "command-signing", "set", "--reason=x", status=2)
+    refused = dev.run("cluster", "join", "--config", dev.cluster.info["config"], status=2)
     assert "needs a client certificate" in refused.stderr
 
 

@@ -49,6 +49,4 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("spiffe", node_inputs::spiffe),
     #[cfg(feature = "node")]
     ("checkpoint", node_inputs::checkpoint),
-    #[cfg(feature = "node")]
-    ("signed_command", node_inputs::signed_command),
 ];

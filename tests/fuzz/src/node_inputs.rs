@@ -5,23 +5,21 @@
 
 use std::fmt::Debug;
 use std::path::Path;
-use std::sync::LazyLock;
 
+use haltgate_server::identity;
 use futures::FutureExt as _;
-use haltgate_audit::signed_command::{AdminCommand, Proof, TrustStore};
 use haltgate_audit::transparency::merkle;
 use haltgate_audit::transparency::witness::Inclusion;
 use haltgate_audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier, WitnessKey};
 use haltgate_decision::Digest;
-use haltgate_server::identity::Identity;
+use haltgate_decision::identity::Identity;
 use haltgate_state_machine::command::Principal;
 use haltgate_store::{Chunk, MemoryNode, Options, SnapshotInfo, Store};
-use haltgate_wire::proto::shackle::v1::PreExecRequest;
+use haltgate_protocol::proto::shackle::v1::PreExecRequest;
 use minicbor::{Decode, Encode};
 use openraft::storage::RaftStateMachine as _;
 use prost::Message as _;
-
-use haltgate_wire::audit_export::{Line, unhex_array};
+use haltgate_protocol::audit_export::{Line, unhex_array};
 
 /// Asserts that a value is unchanged after encoding and decoding. If it changed, a node would
 /// diverge from its peers after a restart.
@@ -36,7 +34,7 @@ fn assert_round_trips<T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug
 pub fn pre_exec(bytes: &[u8]) -> Option<()> {
     let message = PreExecRequest::decode(bytes).ok()?;
     assert_round_trips(
-        haltgate_wire::agent::pre_exec(&message, Principal::cluster_wide("x"))
+        haltgate_conversions::agent::pre_exec(&message, Principal::cluster_wide("x"))
             .ok()?
             .call,
     );
@@ -149,7 +147,8 @@ pub fn config(bytes: &[u8]) -> Option<()> {
 /// Parses a certificate or a list of URI names. Checks that each identity is accepted only in its
 /// canonical form, because revocation compares identities as strings.
 pub fn spiffe(bytes: &[u8]) -> Option<()> {
-    _ = Identity::from_certificate("d", bytes);
+    _ = identity::from_certificate("d", bytes);
+    _ = haltgate_server::identity::revocation_key::revocation_keys(bytes);
     let mut uris = str::from_utf8(bytes).ok()?.split(' ');
     let canonical_uri = format!("spiffe://d/{}", Identity::from_uris("d", uris.clone()).ok()?);
     assert!(uris.any(|uri| uri == canonical_uri), "{canonical_uri}");
@@ -170,34 +169,5 @@ pub fn checkpoint(bytes: &[u8]) -> Option<()> {
     }
     let checkpoint = Checkpoint::parse(text).ok()?;
     assert_eq!(checkpoint.to_note().as_bytes(), bytes);
-    Some(())
-}
-
-/// Parses a signed command and its certificates. The trusted keys have signed exactly one
-/// statement, so no other statement may verify.
-pub fn signed_command(bytes: &[u8]) -> Option<()> {
-    static FIXTURE: LazyLock<(TrustStore, Proof)> = LazyLock::new(|| {
-        let authorities = include_str!("../../../crates/audit/src/signed_command/golden/authorities.txt");
-        let proof = include_str!("../../../crates/audit/src/signed_command/golden/ed25519.txt");
-        let authorities = TrustStore::from_command(&AdminCommand::parse(authorities).unwrap());
-        (authorities.unwrap(), Proof::parse(proof).unwrap())
-    });
-    _ = haltgate_audit::signed_command::revocation_keys(bytes);
-    let (text, (authorities, signed)) = (str::from_utf8(bytes).ok()?, &*FIXTURE);
-    if let Some(set) = AdminCommand::parse(text)
-        .as_ref()
-        .and_then(TrustStore::from_command)
-    {
-        _ = set.check_well_formed();
-    }
-    let proof = Proof::parse(text)?;
-    authorities.check(&proof).ok()?;
-    // `signed` lists pairs whose first element is a statement. Each must equal the fixture's.
-    assert!(
-        proof
-            .signed
-            .iter()
-            .all(|(statement, _)| *statement == signed.signed[0].0)
-    );
     Some(())
 }

@@ -157,7 +157,6 @@ async fn bootstrap(node: Node, names: Vec<String>) {
         members: names.iter().map(|name| member(name)).collect(),
         default_guard: Guard::default(),
         allow_unbudgeted_organizations: false,
-        authorities: None,
     };
     loop {
         match node.bootstrap(config.clone(), Duration::from_secs(10)).await {

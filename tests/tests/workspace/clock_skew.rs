@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, ToolName, Verdict};
-use haltgate_state_machine::command::{
-    AgentPattern, BudgetAction, BudgetSettings, ChangeBudget, PreExec, Principal, Register, Request,
-};
+use haltgate_state_machine::command::{BudgetAction, BudgetSettings, ChangeBudget, PreExec, Principal, Register, Request};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::{Command, Reply};
 use tests::invariants;
 use tests::sim::{Client, Sim, SimResult};
@@ -251,7 +250,6 @@ async fn agent(mut client: Client) -> SimResult {
         organization: Some(organization.clone()),
         agents: vec![AgentPattern::Exact(agent.clone())],
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -263,7 +261,6 @@ async fn agent(mut client: Client) -> SimResult {
             organization: None,
             agents: Vec::new(),
             credential: None,
-            signature: None,
             certificate_keys: None,
             proxy: None,
             attribution: None,
@@ -293,7 +290,6 @@ async fn agent(mut client: Client) -> SimResult {
         guard: None,
         session_key: None,
         shared_session: false,
-        renew_daily: false,
         limits: None,
         software: None,
         attribution: None,

@@ -67,7 +67,6 @@ async fn start_single_node() -> Node {
         members: vec![member("n1")],
         default_guard: Guard::default(),
         allow_unbudgeted_organizations: false,
-        authorities: None,
     };
     node.bootstrap(config, TIMEOUT).await.unwrap();
     node

@@ -10,7 +10,7 @@ use crate::module_graph::{self, Graph, cycles};
 const LAYERS: &[&[&str]] = &[
     &["encoding", "scope", "principal", "owner", "event"],
     &["row", "row_steps", "credential_check"],
-    &["command", "work_limit", "version", "signed_command"],
+    &["command", "work_limit", "version"],
     &["row_overlay", "session_tree", "attribution", "guard", "budget"],
     &[
         "active_halts",
@@ -30,8 +30,9 @@ const LAYERS: &[&[&str]] = &[
 #[test]
 fn sibling_modules_have_no_import_cycles() {
     let entries = |path: &Path| fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
-    let others = ["../chaos", "../tests", "../tests/fuzz"].map(PathBuf::from);
-    let packages = entries(Path::new("../crates")).chain(others);
+    let others = ["../chaos", "../tests", "../tests/bench", "../tests/fuzz"].map(PathBuf::from);
+    let packages = entries(Path::new("../crates")).filter(|path| path.is_dir());
+    let packages = packages.chain(others);
     let mut sources = Vec::from_iter(packages.map(|package| package.join("src")));
     let mut problems = Vec::new();
     while let Some(source) = sources.pop() {

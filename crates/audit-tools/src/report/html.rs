@@ -92,7 +92,7 @@ fn source(report: &Report) -> Markup {
             dt { "Verdicts" }
             dd {
                 @if let Some(count) = verified.replayed_verdicts { "Each verdict follows from its recorded facts (" (count) " recomputed" @if report.organization.is_none() { ", including drills" } ")." }
-                @else { "Verdicts and signed commands were not checked, because that requires the whole log." }
+                @else { "Verdicts were not checked, because that requires the whole log." }
             }
             @if report.redacted { dt { "Redaction" } dd { "Identities are pseudonyms, and free text is omitted." } }
         }

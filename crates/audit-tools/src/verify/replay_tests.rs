@@ -21,15 +21,13 @@ mod sample_values;
 mod state_lookup;
 #[path = "../../../state-machine/tests/machine/step.rs"]
 mod step;
-#[path = "../../../state-machine/tests/machine/signed_commands/test_ca.rs"]
-mod test_ca;
 
 use haltgate_audit::facts::DecisionInputs;
 use haltgate_audit::verdict_replay::Replayed;
 use haltgate_audit::{ChainHead, Entry, KeyRing, Kind, Signer, Unsealed, link, seal};
 use haltgate_state_machine::command::RegisterKey;
 use haltgate_state_machine::{Command, Guard, Reply};
-use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
+use haltgate_protocol::audit_export::{EntryLine, KeyLine, Line, SealLine};
 use proptest::collection::vec;
 use proptest::prelude::any;
 use proptest::strategy::{Strategy as _, ValueTree as _};
@@ -147,10 +145,8 @@ fn verdicts_of_random_commands_replay_from_the_export() {
     assert!(median <= 300 && max <= 2_048);
 }
 
-/// An in-memory cluster whose users sign their commands, so that verification also compares the
-/// amounts that they signed with those in the audit log.
-struct SigningCluster<'a> {
-    authority: &'a test_ca::Authority,
+/// An in-memory cluster and its audit log.
+struct Cluster {
     rows: generator::Rows,
     generator: generator::Generator,
     chain: Vec<Entry>,
@@ -158,20 +154,16 @@ struct SigningCluster<'a> {
     now: u64,
 }
 
-impl<'a> SigningCluster<'a> {
-    fn new(authority: &'a test_ca::Authority, guard: usize) -> Self {
+impl Cluster {
+    fn new(guard: usize) -> Self {
         let mut cluster = Self {
-            authority,
             rows: generator::Rows::new(),
             generator: generator::Generator::default(),
             chain: Vec::new(),
             log_index: 0,
             now: 1,
         };
-        for mut command in generator::Generator::initial_commands(guard) {
-            if let Command::Init(init) = &mut command {
-                init.authorities = Some(authority.trust_store());
-            }
+        for command in generator::Generator::initial_commands(guard) {
             cluster.apply(command);
         }
         let (node, public) = ("exporter".to_owned(), signer().public());
@@ -179,30 +171,19 @@ impl<'a> SigningCluster<'a> {
         cluster
     }
 
-    fn apply(&mut self, mut command: Command) -> Reply {
-        if let Command::Decide(decide) = &mut command {
-            decide.by.name = decide.by.name.replace("/admin/", "/approver/");
-        }
-        let signed = match haltgate_state_machine::signed_command::from_command(&command) {
-            Some(_) => {
-                let user = self.authority.issue(&command.by().unwrap().name);
-                user.sign(command.clone(), "chain", self.now)
-            }
-            None => command.clone(),
-        };
-        let batch = log_batches::batch(self.log_index, self.now, vec![signed]);
+    fn apply(&mut self, command: Command) -> Reply {
+        let batch = log_batches::batch(self.log_index, self.now, vec![command]);
         let mut applied = log_batches::run(&mut self.rows, &self.chain, self.log_index, &batch);
         self.log_index += 1;
         self.chain.append(&mut applied.entries);
         let reply = applied.replies.remove(0);
-        self.generator.learn(&self.rows, &command, &reply);
+        self.generator.learn(&self.rows, &batch.commands[0], &reply);
         reply
     }
 }
 
 #[test]
 fn accepted_commands_with_extreme_amounts_give_an_export_that_verifies() {
-    let authority = test_ca::Authority::new();
     let config = Config {
         cases: 300,
         failure_persistence: None,
@@ -212,9 +193,9 @@ fn accepted_commands_with_extreme_amounts_give_an_export_that_verifies() {
     let steps = vec((extreme_amounts::step_with_amounts(), any::<u64>()), 1..150);
     let full_balances = std::cell::Cell::new(0);
     let check = |(guard, steps): (usize, Vec<(step::Step, u64)>)| {
-        let mut cluster = SigningCluster::new(&authority, guard);
+        let mut cluster = Cluster::new(guard);
         for (step, seed) in steps {
-            let SigningCluster {
+            let Cluster {
                 generator,
                 rows,
                 chain,

@@ -109,14 +109,15 @@ fn fields_above_116_are_encoded_only_when_set() {
         authenticated_by_node: "n2".into(),
         credential_id: "k1".into(),
         facts: None,
-        signed_command: Some("o".into()),
+        attribution: Some("o".into()),
         ..sample_entry()
     };
-    // The three fields add the tags 120, 121 and 122 (0x78 to 0x7a), each with its length and text.
+    // The three fields add the tags 120, 121 and 123 (0x78, 0x79 and 0x7b), each with its length
+    // and text.
     assert_eq!(
         hex(&canonical_bytes(&extended)),
         format!(
-            "{}78000000026e3279000000026b317a000000016f",
+            "{}78000000026e3279000000026b317b000000016f",
             hex(&canonical_bytes(&sample_entry()))
         )
     );

@@ -14,7 +14,6 @@ fn details_round_trip_and_have_their_expected_text() {
         assert_eq!(detail.to_string(), text);
         assert!(detail.is_valid_for(Kind::from_name(kind).unwrap()), "{json}");
         assert!(!detail.is_valid_for(Kind::Verdict), "{json}");
-        assert!(!detail.has_ambiguous_signed_text(), "{json}");
         let stored = minicbor::to_vec(&detail).unwrap();
         assert_eq!(minicbor::decode::<Detail>(&stored).unwrap(), detail);
         assert_eq!(

@@ -30,12 +30,6 @@ pub enum Access {
         "haltgate access pki issue cluster/admin/root --dir ./pki --name root",
     ])]
     Pki(Pki),
-    /// Configure the signing of admin commands.
-    ///
-    /// If users must sign their own commands, a compromised node cannot release a halt or raise a
-    /// budget on their behalf.
-    #[command(subcommand, after_help = examples!["haltgate access command-signing show"])]
-    CommandSigning(CommandSigning),
 }
 
 #[derive(Debug, Subcommand)]
@@ -143,7 +137,7 @@ pub struct IssueApiKey {
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_duration)]
     pub ttl: Duration,
     /// Let the key open shared sessions, which are exempt from loop detection. Use this for a
-    /// gateway that cannot tell runs apart, such as an AuthZEN client.
+    /// gateway that cannot tell runs apart.
     #[arg(long, requires = "identity")]
     pub shared_sessions: bool,
 }
@@ -289,54 +283,12 @@ pub struct PkiIssue {
     /// Base name of the output files, `NAME.crt` and `NAME.key`.
     #[arg(long)]
     pub name: String,
-    /// Lifetime of the certificate in days.
-    #[arg(long, default_value_t = 365)]
-    pub days: u32,
-    /// Lifetime of the certificate as a duration, such as `12h`.
-    #[arg(long, value_name = "DURATION", conflicts_with = "days", value_parser = parse_duration)]
-    pub ttl: Option<Duration>,
+    /// Lifetime of the certificate, such as `12h` or `90d`.
+    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = parse_duration)]
+    pub ttl: Duration,
     /// Overwrite an existing certificate and key with the same name.
     #[arg(long)]
     pub force: bool,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum CommandSigning {
-    /// Show the command-signing CAs and whether signatures are required.
-    #[command(after_help = examples!["haltgate access command-signing show"])]
-    Show(RemoteArgs),
-    /// Change the command-signing CAs or the signing requirement.
-    ///
-    /// Settings that you do not specify keep their values. Your own certificate must be valid under
-    /// both the current and the new CAs.
-    #[command(after_help = examples![
-        "haltgate access command-signing set --require-signed-commands true --reason hardening",
-        "haltgate access command-signing set --signing-exempt 'org/acme/approver/*' --reason Slack",
-    ])]
-    Set(SetCommandSigning),
-}
-
-#[derive(Debug, Args)]
-pub struct SetCommandSigning {
-    #[command(flatten)]
-    pub remote: RemoteArgs,
-    /// Replace the CAs with those in this PEM file, which should match the nodes' `tls.ca`. On
-    /// first use, the default is the file given by `--ca`.
-    #[arg(long, value_name = "FILE")]
-    pub from: Option<PathBuf>,
-    /// Whether to reject unsigned commands. A new cluster accepts them.
-    #[arg(long, value_name = "BOOL")]
-    pub require_signed_commands: Option<bool>,
-    /// Comma-separated identities that need not sign, such as approvers who use Slack. Replaces the
-    /// current list. An attacker with a node's private key can issue commands as these identities.
-    #[arg(long, value_name = "IDENTITY", value_delimiter = ',')]
-    pub signing_exempt: Vec<String>,
-    /// Remove all signing exemptions.
-    #[arg(long, conflicts_with = "signing_exempt")]
-    pub clear_exemptions: bool,
-    /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT")]
-    pub reason: String,
 }
 
 #[derive(Debug, Args)]

@@ -149,9 +149,6 @@ pub struct SearchAudit {
     /// Maximum number of entries.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub limit: u32,
-    /// Print the oldest matching entries instead of the newest.
-    #[arg(long)]
-    pub oldest: bool,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -303,7 +300,7 @@ pub struct ReportAudit {
     pub self_signed_ok: bool,
     /// Directory or `s3://BUCKET/PREFIX` of an audit archive that contains the older entries.
     #[arg(long, value_name = "LOCATION")]
-    pub archive: Option<haltgate_store::Location>,
+    pub archive: Option<haltgate_archive::Location>,
     /// Expect the log to start at this entry, because the earlier ones were discarded.
     #[arg(long, value_name = "SEQUENCE", requires = "keys", value_parser = clap::value_parser!(u64).range(2..))]
     pub first_entry: Option<u64>,
@@ -319,9 +316,9 @@ pub struct VerifyAudit {
     /// Directory or `s3://BUCKET/PREFIX` of an audit archive or of backups. If you also pass a file,
     /// it must overlap or continue the archive, and both are verified as one chain.
     #[arg(long, value_name = "LOCATION")]
-    pub archive: Option<haltgate_store::Location>,
+    pub archive: Option<haltgate_archive::Location>,
     /// Expect the log to start at this entry, because the earlier ones were discarded or not
-    /// exported. Signed admin commands are then not verified.
+    /// exported.
     #[arg(long, value_name = "SEQUENCE", value_parser = clap::value_parser!(u64).range(1..))]
     #[arg(requires = "keys", conflicts_with_all = ["replay", "genesis"])]
     pub from: Option<u64>,

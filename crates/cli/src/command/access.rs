@@ -1,15 +1,15 @@
 //! Commands that manage identities and credentials.
 
 mod api_key;
-mod command_signing;
 pub mod console;
 mod identity;
 pub mod issuer;
 mod pki;
 mod token;
 
+use haltgate_terminal::CliError;
+
 use crate::args::{Access, Output};
-use crate::error::CliError;
 
 pub async fn run(command: Access, output: Output) -> Result<(), CliError> {
     match command {
@@ -18,6 +18,5 @@ pub async fn run(command: Access, output: Output) -> Result<(), CliError> {
         Access::Issuer(command) => issuer::run(command, output).await,
         Access::Identity(command) => identity::run(command, output).await,
         Access::Pki(command) => pki::run(command, output),
-        Access::CommandSigning(command) => command_signing::run(command, output).await,
     }
 }

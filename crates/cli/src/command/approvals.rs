@@ -12,17 +12,15 @@ use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_coding_agents::hook::OpenPrompt;
 use haltgate_decision::{hex, unhex};
-use haltgate_terminal::output;
-use haltgate_wire::admin::approval::{
-    info_digest, marked_params, masked_info_digest, restore_secrets, secret_pointers,
-};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::ApprovalDecision;
-use haltgate_wire::proto::shackle::v1::{ApprovalStatus, Successor};
+use haltgate_terminal::{output, CliError};
+use haltgate_conversions::admin::approval::{info_digest, masked_info_digest, secret_pointers};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::ApprovalDecision;
+use haltgate_protocol::proto::shackle::v1::{ApprovalStatus, Successor};
 use serde_json::{Value, json};
+use haltgate_conversions::admin::ballot;
 
 use crate::args::{Approvals, DecideApproval, Output};
-use crate::error::CliError;
 use crate::lookup;
 
 /// The fields that `approvals show` prints, in the order in which an approver needs them.
@@ -72,11 +70,10 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
             );
             Ok(())
         }
-        Approvals::Approve(args) => submit_decision(args, ApprovalDecision::Approve, None, output).await,
-        Approvals::Reject(args) => submit_decision(args, ApprovalDecision::Reject, None, output).await,
-        Approvals::Defer(args) => submit_decision(args, ApprovalDecision::Defer, None, output).await,
-        Approvals::Escalate(args) => submit_decision(args, ApprovalDecision::Escalate, None, output).await,
-        Approvals::Revoke(args) => submit_decision(args, ApprovalDecision::Revoke, None, output).await,
+        Approvals::Approve(args) => submit_decision(args.decide, ApprovalDecision::Approve, None, args.without_params, output).await,
+        Approvals::Reject(args) => submit_decision(args, ApprovalDecision::Reject, None, false, output).await,
+        Approvals::Escalate(args) => submit_decision(args, ApprovalDecision::Escalate, None, false, output).await,
+        Approvals::Revoke(args) => submit_decision(args, ApprovalDecision::Revoke, None, false, output).await,
         Approvals::Remember(args) => Box::pin(answers::remember(args, output)).await,
         Approvals::Remembered(remote) => answers::list(&remote.connect_as_approver()?, output).await,
         Approvals::Forget {
@@ -84,12 +81,12 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
             answer,
             reason,
         } => answers::forget(&remote.connect_as_approver()?, &answer, &reason, output).await,
-        Approvals::Modify { decide, params } => {
+        Approvals::Modify { grant, params } => {
             let successor = Successor {
                 params_json: params.into_bytes(),
                 ..Successor::default()
             };
-            submit_decision(decide, ApprovalDecision::Modify, Some(successor), output).await
+            submit_decision(grant.decide, ApprovalDecision::Modify, Some(successor), grant.without_params, output).await
         }
         Approvals::Watch(remote) => Box::pin(watch::run(&remote, output)).await,
     }
@@ -202,25 +199,22 @@ fn warn_about_masks(approval_id: &str, masked: &[String]) {
 async fn submit_decision(
     mut args: DecideApproval,
     decision: ApprovalDecision,
-    mut successor: Option<Successor>,
+    successor: Option<Successor>,
+    without_params: bool,
     output: Output,
 ) -> Result<(), CliError> {
     let remote = args.remote.connect_as_approver()?;
     args.approval = lookup::approval(&remote, &args.approval).await?;
-    if let Some(successor) = &mut successor {
-        // The signature covers the real parameters, so an edit needs the secret values.
-        let original = fetch(&remote, args.approval.clone(), true).await?;
-        let edited = restore_secrets(&original, &successor.params_json).map_err(CliError::failure)?;
+    if let Some(successor) = &successor {
         // Compare the masked forms, because the keys inside a secret value are secret too.
-        let shown = marked_params(&original.params_json, &original.secret_params).masked();
-        let removed = removed_keys(&shown, &edited.json);
+        let original = fetch(&remote, args.approval.clone(), false).await?;
+        let removed = removed_keys(&original.params_json, &successor.params_json);
         if !removed.is_empty() {
             output::warning(&format!(
                 "this edit removes {} from the call, because --params replaces all parameters; the agent will refuse the edit if its tool requires them",
                 output::one_line(&removed.join(", "))
             ));
         }
-        successor.params_json = edited.json;
     }
     let info_digest = match args.info_digest {
         Some(hex) => unhex(&hex).ok_or_else(|| {
@@ -244,7 +238,7 @@ async fn submit_decision(
         info_digest,
         note: args.reason,
         successor,
-        without_params: args.without_params,
+        without_params,
         remember_seconds: 0,
     };
     warn_about_open_prompt(&request.approval_id);
@@ -328,7 +322,7 @@ fn summary_line(approval: &admin::Approval) -> String {
 }
 
 fn approval_json(approval: &admin::Approval) -> Value {
-    let budget = haltgate_wire::admin::approval::exceeded_budget(approval);
+    let budget = haltgate_conversions::admin::approval::exceeded_budget(approval);
     let mut row = json!({
         "approval": approval.approval_id,
         "status": if approval.voided { "void".to_owned() } else { status_name(approval.status()) },
@@ -353,7 +347,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "estimated_tokens": (approval.estimated_tokens > 0).then_some(approval.estimated_tokens),
         "signals": approval.signals,
         "labels": approval.labels,
-        "findings": haltgate_wire::admin::approval::describe_findings(approval),
+        "findings": haltgate_conversions::admin::approval::describe_findings(approval),
         "opened_at_ns": approval.opened_at_ns,
         "expires_at_ns": approval.expires_at_ns,
         "info_digest": hex(&approval.info_digest),
@@ -371,14 +365,14 @@ fn approval_json(approval: &admin::Approval) -> Value {
     if let Some(ballot) = &approval.ballot {
         let fields = json!({
             "level": ballot.level, "points": ballot.points, "votes": ballot.votes,
-            "required_approvers": approval.required_approvers(),
+            "required_approvers": ballot::required_approvers(approval),
         });
         output::add_fields(&mut row, fields);
     }
     if let Some(proposal) = &approval.proposal {
         let fields = json!({
             "purpose": proposal.purpose, "alternatives": proposal.alternatives,
-            "evidence": approval.describe_evidence(), "declared_type": proposal.r#type,
+            "evidence": ballot::describe_evidence(approval), "declared_type": proposal.r#type,
             "declared_blast_radius": proposal.blast_radius,
             "declared_irreversible": proposal.irreversible.then_some(true),
         });

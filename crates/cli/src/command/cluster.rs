@@ -2,18 +2,18 @@
 //! `activate-version`.
 
 mod backup;
-pub mod doctor;
+pub mod status_check;
 mod members;
 pub mod server;
 pub mod status;
 
 use haltgate_client::request_id;
 use haltgate_local_node::requests::bootstrap;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use crate::args::{ActivateVersion, Cluster, Init, Output, TransferLeader};
-use crate::error::CliError;
 
 pub async fn run(command: Cluster, output: Output) -> Result<(), CliError> {
     match command {
@@ -55,14 +55,10 @@ async fn transfer_leader(args: TransferLeader, output: Output) -> Result<(), Cli
 
 async fn activate_version(args: ActivateVersion, output: Output) -> Result<(), CliError> {
     let remote = args.remote.connect()?;
-    // Resolve the default here, because the signed command must state the version.
-    let version = match args.version {
-        Some(version) => version,
-        None => remote.status().await?.newest_version,
-    };
     let request = admin::ClusterActivateVersionRequest {
         request_id: request_id(),
-        version,
+        // Version 0 selects the newest one that the node supports.
+        version: args.version.unwrap_or(0),
     };
     let response = remote.call(request).await?;
     let (version, log_index) = (response.version, response.log_index);

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use haltgate_audit::signed_command::TrustStore;
 use haltgate_state_machine::command::{Init, Principal};
 use haltgate_state_machine::{Command, Guard, Reply};
 use haltgate_store::Member;
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use tokio::time::Instant;
 
 use crate::audit_signing_key::SigningKey;
@@ -37,8 +36,6 @@ pub struct BootstrapConfig {
     pub default_guard: Guard,
     /// Whether organizations that have no budget may make calls.
     pub allow_unbudgeted_organizations: bool,
-    /// The CAs that are trusted for signed admin commands, if any.
-    pub authorities: Option<TrustStore>,
 }
 
 /// The result of an attempt to rejoin a cluster.
@@ -111,7 +108,6 @@ impl Bootstrapper {
             by: config.by,
             default_guard: config.default_guard,
             allow_unbudgeted_organizations: config.allow_unbudgeted_organizations,
-            authorities: config.authorities,
         });
         match propose_with_retry(&self.submitter, &init).await? {
             Reply::Refused(haltgate_state_machine::Refusal::AlreadyInitialized) | Reply::Done(_) => Ok(()),

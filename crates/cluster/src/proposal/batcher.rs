@@ -21,6 +21,7 @@ use haltgate_state_machine::{Batch, Refusal, Reply};
 use haltgate_store::{Payload, injected_bug};
 use openraft::errors::{ClientWriteError, RaftError};
 use tokio::time::{Instant, sleep_until};
+use haltgate_limits::QuotaPool;
 
 use crate::error::Unavailable;
 use crate::proposal::encoded_command::EncodedCommand;
@@ -28,7 +29,6 @@ use crate::proposal::queue::{
     BatchBuilder, Queue, QueueReceiver, QueuedCommand, Responder, batcher_exited, queue,
 };
 use crate::proposal::trace::EntrySpans;
-use crate::quota::QuotaPool;
 use crate::replica::Replica;
 use crate::time::clock_and_entropy::Entropy;
 use crate::time::cluster_clock::ClusterClock;
@@ -71,8 +71,7 @@ const MAX_URGENT_BYTES: usize = 64 << 10;
 pub enum Priority {
     /// A normal call. It fails immediately if the leader's queue is full.
     Call,
-    /// A normal call that is retried until its deadline if the leader's queue is full. Streams use
-    /// this, because later calls are waiting behind the current one.
+    /// A normal call that is retried until its deadline if the leader's queue is full.
     RetryIfFull,
     /// A command that goes ahead of calls, such as a halt, a session termination, a membership
     /// change or the cluster's own maintenance.
@@ -264,9 +263,7 @@ impl Batcher {
     fn build_batch(&self, authenticated_by: Vec<Option<String>>) -> Option<Batch> {
         let progress = self.replica.progress();
         let voters = Voters::current(&self.replica.raft);
-        // `proposed` is the log time for this entry, and `clock_time` is the time on the voters'
-        // clocks.
-        let (proposed, clock_time) = self.clock.clocks.log_time(&voters, progress.log_time)?;
+        let proposed = self.clock.clocks.log_time(&voters, progress.log_time)?;
         let mut seed = [0; 16];
         self.entropy.fill(&mut seed);
         Some(Batch {
@@ -279,8 +276,6 @@ impl Batcher {
             },
             authenticated_by_node: authenticated_by,
             commands: Vec::new(),
-            // The time on the voters' clocks is recorded only if log time is ahead of it.
-            clock: (clock_time < proposed).then_some(clock_time),
         })
     }
 }

@@ -12,12 +12,12 @@ use haltgate_decision::OrganizationId;
 use haltgate_state_machine::Reply;
 use opentelemetry::Context;
 use tokio::sync::{mpsc, oneshot};
+use haltgate_limits::{Permit, QuotaKey, QuotaPool};
 
 use crate::error::Unavailable;
 use crate::proposal::encoded_command::EncodedCommand;
 use crate::proposal::round_robin::RoundRobinQueue;
 use crate::proposal::trace;
-use crate::quota::{Permit, QuotaKey, QuotaPool};
 
 /// The channel on which a command's result is returned to its caller.
 pub(crate) type Responder = oneshot::Sender<Result<Reply, Unavailable>>;
@@ -196,7 +196,6 @@ mod tests {
                 organization: OrganizationId::parse(organization).ok(),
                 agents: Vec::new(),
                 credential: None,
-                signature: None,
                 certificate_keys: None,
                 proxy: None,
                 attribution: None,

@@ -15,8 +15,8 @@ use futures::FutureExt as _;
 use haltgate_state_machine::refusal::InvalidError;
 use haltgate_state_machine::{Command, Refusal, Reply};
 use haltgate_store::Member;
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
-use haltgate_wire::proto::haltgate::peer::v1::forward_response::Outcome;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1::forward_response::Outcome;
 use prost::bytes::Bytes;
 use tokio::time::Instant;
 use tonic::Response;
@@ -323,10 +323,6 @@ fn check_forwardable(command: &Command, from: &str) -> Result<(), Refusal> {
             from: from.to_owned(),
             owner: record.node.clone(),
         },
-        // The first set of command-signing CAs cannot be verified against an earlier set. The
-        // leader therefore accepts this command only from a client that it has authenticated
-        // itself.
-        Command::SetAuthorities(_) => InvalidError::ForwardedTrustStore,
         _ => return Ok(()),
     };
     Err(error.into())

@@ -46,8 +46,7 @@ impl ClusterClock {
     /// Returns the log time that this node would write into an entry now if it were the leader.
     pub fn log_time(&self) -> Option<Timestamp> {
         let voters = Voters::current(&self.replica.raft);
-        let (log_time, _) = self.clocks.log_time(&voters, self.replica.progress().log_time)?;
-        Some(log_time)
+        self.clocks.log_time(&voters, self.replica.progress().log_time)
     }
 
     /// Returns how far the applied log time is ahead of the voters' clocks, or zero if they are

@@ -96,15 +96,13 @@ impl Clocks {
         self.local.resync_after_suspend();
     }
 
-    /// Returns the log time for a new entry and the time according to the voters' clocks. The two
-    /// differ if `applied`, the last applied log time, is ahead of the clocks.
+    /// Returns the log time for a new entry. `applied` is the last applied log time.
     ///
     /// Returns `None` until a majority of the voters has reported its clock.
-    pub fn log_time(&self, voters: &Voters, applied: Timestamp) -> Option<(Timestamp, Timestamp)> {
+    pub fn log_time(&self, voters: &Voters, applied: Timestamp) -> Option<Timestamp> {
         let local = self.local();
         let clock_time = self.median(voters, local)?.clamp_clock(local);
-        let log_time = self.slew.lock().advance(clock_time, applied, Instant::now());
-        Some((log_time, clock_time))
+        Some(self.slew.lock().advance(clock_time, applied, Instant::now()))
     }
 
     /// Returns the median of the voters' clocks, given that the local clock shows `local`.

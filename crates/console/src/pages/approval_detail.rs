@@ -12,14 +12,15 @@ use futures::FutureExt as _;
 use haltgate_audit::facts::DecisionInputs;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{Digest, ModelAliases, Pattern, ToolName, hex, unhex};
-use haltgate_wire::admin::approval::{info_digest, masked_info_digest, restore_secrets};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::ApprovalDecision;
-use haltgate_wire::proto::haltgate::audit::v1::AuditSearchRequest;
-use haltgate_wire::proto::shackle::v1::{ApprovalStatus, Evidence, SessionState, Successor, Verdict};
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_conversions::admin::approval::{info_digest, masked_info_digest};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::ApprovalDecision;
+use haltgate_protocol::proto::haltgate::audit::v1::AuditSearchRequest;
+use haltgate_protocol::proto::shackle::v1::{ApprovalStatus, Evidence, SessionState, Successor, Verdict};
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
+use haltgate_conversions::admin::ballot;
 
 use crate::auth::PageContext;
 use crate::data::arguments::RecordedArguments;
@@ -55,12 +56,8 @@ pub async fn decide(Path(id): Path<String>, ctx: PageContext, fields: CsrfForm) 
 }
 
 async fn submit_decision(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Result<&'static str, RpcError> {
-    let mut request = parse_decision(fields, id)?;
+    let request = parse_decision(fields, id)?;
     ctx.require_recent_login()?;
-    if let Some(successor) = &mut request.successor {
-        // The signature covers the real parameters, so an edit needs the secret values.
-        successor.params_json = restore_secrets(&fetch(ctx, id, true).await?, &successor.params_json)?.json;
-    }
     let decision = request.decision();
     let response = ctx.call(request).await?;
     if response.status() == ApprovalStatus::Cancelled && decision != ApprovalDecision::Revoke {
@@ -238,7 +235,7 @@ async fn closed_request(ctx: &PageContext, approval: &admin::Approval) -> Markup
 
 fn may_decide(ctx: &PageContext, approval: &admin::Approval) -> bool {
     let name = ctx.approver_name();
-    ctx.can_call(Rpc::ApprovalsDecide) && name != approval.requested_by && approval.is_eligible(name)
+    ctx.can_call(Rpc::ApprovalsDecide) && name != approval.requested_by && ballot::is_eligible(approval, name)
 }
 
 /// Renders the agent's justification of the call, if it sent one.
@@ -248,7 +245,7 @@ async fn proposal_card(ctx: &PageContext, approval: &admin::Approval) -> Markup 
     };
     let mut evidence = Vec::new();
     let items = proposal.evidence.iter().zip(&approval.evidence_sources);
-    for ((item, source), text) in items.zip(approval.describe_evidence()) {
+    for ((item, source), text) in items.zip(ballot::describe_evidence(approval)) {
         let call = cited_call(ctx, approval, item, source).await;
         evidence.push(html! { (text) @if let Some(call) = call { " " a href=(call) { "View the call" } } });
     }
@@ -301,7 +298,7 @@ async fn verdict_entry(ctx: &PageContext, approval: &admin::Approval) -> Option<
         page_size: 1,
         ..Default::default()
     };
-    haltgate_wire::audit::entry(&ctx.call(request).await.ok()?.hits.pop()?.entry?).ok()
+    haltgate_protocol::audit::entry(&ctx.call(request).await.ok()?.hits.pop()?.entry?).ok()
 }
 
 /// Returns the other names that the price table gave the call's model, which budgets also match.
@@ -336,7 +333,7 @@ async fn scoring_rules(
             ..Default::default()
         };
         let stored = ctx.call(request).await.unwrap_or_default().guard;
-        let Some(guard) = stored.and_then(|stored| haltgate_wire::guard_config::guard(&stored.config?).ok())
+        let Some(guard) = stored.and_then(|stored| haltgate_conversions::guard_config::guard(&stored.config?).ok())
         else {
             continue;
         };
@@ -420,7 +417,7 @@ async fn past_request(ctx: &PageContext, id: &str, not_found: RpcError) -> Resul
         @for vote in entries.iter().filter(|entry| entry.kind == "approval_voted") {
             (banner(Tone::Neutral, html! { "Vote by " (identity(&vote.operator_id)) ", " (absolute_time(vote.timestamp_ns)) }))
         }
-        @for entry in &decisions { (decision_summary(&entry.operator_id, entry.timestamp_ns, &haltgate_wire::audit::detail(entry).to_string())) }
+        @for entry in &decisions { (decision_summary(&entry.operator_id, entry.timestamp_ns, &haltgate_protocol::audit::detail(entry).to_string())) }
         div.columns.detail {
             (card("Arguments", Markup::default(), arguments.details()))
             (card("Details", Markup::default(), html! { (properties) }))
@@ -481,7 +478,7 @@ async fn properties(ctx: &PageContext, approval: &admin::Approval, session: &Ses
         .row("Estimated cost", dollars(approval.estimate_nanos))
         .row(
             "Signals and labels",
-            haltgate_wire::admin::approval::describe_findings(approval),
+            haltgate_conversions::admin::approval::describe_findings(approval),
         )
         .row("Model (from the agent)", &approval.model)
         .optional(
@@ -572,7 +569,7 @@ fn decision_forms(ctx: &PageContext, approval: &admin::Approval, edited_params: 
         div.buttons {
             // On a phone, these two buttons stay at the bottom of the screen.
             div.decision {
-                @if approval.has_voted(ctx.approver_name()) {
+                @if ballot::has_voted(approval, ctx.approver_name()) {
                     button disabled { "You have approved" }
                 } @else if has_params {
                     button.approve name="decision" value="approve" { "Approve this call" }
@@ -599,7 +596,7 @@ fn decision_forms(ctx: &PageContext, approval: &admin::Approval, edited_params: 
     html! {
         (ctx.form(&action, decision_fields))
         (super::answers::offer_form(ctx, approval))
-        @if has_params && approval.is_sole_approver(ctx.approver_name()) {
+        @if has_params && ballot::is_sole_approver(approval, ctx.approver_name()) {
             (collapsible("Edit the arguments", ctx.form(&action, edit_fields)))
         }
     }

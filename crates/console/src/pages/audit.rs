@@ -5,10 +5,10 @@ use axum::response::{IntoResponse as _, Response};
 use futures::FutureExt as _;
 use haltgate_audit::{Detail, Kind};
 use haltgate_decision::NanoUsd;
-use haltgate_wire::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
-use haltgate_wire::proto::shackle::v1::{AuditEntry, Verdict};
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_protocol::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
+use haltgate_protocol::proto::shackle::v1::{AuditEntry, Verdict};
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;
@@ -322,7 +322,6 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::ReinstateRequested => "Identity reinstatement requested",
         Kind::ConsoleSignedIn => "Console sign-in",
         Kind::ConsoleEnded => "Console session ended",
-        Kind::AuthoritiesSet => "Command-signing CAs replaced",
         Kind::PriceTableSet => "Price table replaced",
         Kind::IssuerSet => "Issuer set",
         Kind::IssuerProposed => "Issuer proposed",
@@ -351,7 +350,7 @@ pub fn entry_badge(entry: &AuditEntry) -> Markup {
 
 /// Explains the verdict of a call, or states who made a change and why.
 pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
-    let detail = haltgate_wire::audit::detail(entry);
+    let detail = haltgate_protocol::audit::detail(entry);
     let Some(kind) = entry_kind(entry) else {
         return html! { (detail.to_string()) };
     };
@@ -436,21 +435,6 @@ fn detail_summary(detail: &Detail) -> String {
         Detail::SignedIn { issuer, .. } => format!("with {issuer}"),
         Detail::LabelsCleared { labels } => {
             Vec::from_iter(labels.iter().map(|cleared| cleared.label.as_str())).join(", ")
-        }
-        Detail::AuthoritiesSet {
-            authorities,
-            require_signed_commands,
-            ..
-        } => {
-            let policy = if *require_signed_commands {
-                "required"
-            } else {
-                "optional"
-            };
-            format!(
-                "{}, and signed commands are {policy}",
-                counted(*authorities, "CA")
-            )
         }
         // These details are readable as they are.
         Detail::AccessDenied { .. }
@@ -554,7 +538,7 @@ fn to_csv(hits: &[AuditSearchHit]) -> Result<Vec<u8>, csv::Error> {
             cost.map(|cost| NanoUsd::new(cost).to_string())
                 .unwrap_or_default(),
         ];
-        let detail = haltgate_wire::audit::detail(entry).to_string();
+        let detail = haltgate_protocol::audit::detail(entry).to_string();
         let untrusted = [
             &entry.organization_id,
             &entry.agent_id,

@@ -8,8 +8,8 @@ use axum::extract::RawQuery;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::{Code, RpcError};
 use maud::{Markup, html};
 
 use crate::auth::{Login, PageContext, delete_session_cookie, session_cookie, set_session_cookie};
@@ -62,7 +62,7 @@ pub async fn open_link(
         };
         return standalone_page(StatusCode::OK, "Sign in", content);
     }
-    match ctx.call(admin::CredentialsOpenConsoleRequest::default()).await {
+    match ctx.call(admin::CredentialsOpenConsoleRequest {}).await {
         Ok(opened) => {
             let mut response = Redirect::to("/console").into_response();
             set_session_cookie(&mut response, &opened.secret);

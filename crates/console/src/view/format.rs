@@ -4,7 +4,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use haltgate_audit::signed_command::TOKEN_SEPARATOR;
+use haltgate_decision::identity::TOKEN_SEPARATOR;
 use haltgate_decision::NanoUsd;
 use haltgate_state_machine::RunId;
 use haltgate_state_machine::row::BudgetTarget;

@@ -1,16 +1,16 @@
 //! Sends the RPCs of the console's pages to the cluster.
 //!
-//! Each request is decoded and sent through a connection pool, so that it is signed, retried and
-//! failed over in the same way as the request of a command.
+//! Each request is decoded and sent through a connection pool, so that it is retried and failed
+//! over in the same way as the request of a command.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::http::{Request, Response};
 use haltgate_client::remote::Remote;
-use haltgate_http_api::{AdapterMetrics, RpcClient, Rpcs};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
+use haltgate_http_api::{RpcClient, Rpcs};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::rpc::{Rpc, ServerStreaming, Unary};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::Grpc;
@@ -35,7 +35,7 @@ impl Forwarder {
             let forwarder = Arc::clone(&forwarder);
             async move { Ok::<_, Infallible>(Box::pin(forwarder.forward(request)).await) }
         });
-        RpcClient::new(Rpcs::new(service), Arc::new(NoMetrics))
+        RpcClient::new(Rpcs::new(service))
     }
 
     async fn forward(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
@@ -105,7 +105,7 @@ impl Forwarder {
     }
 }
 
-/// Generates `dispatch` from the RPC table, which `haltgate_wire::rpcs!` passes to this macro.
+/// Generates `dispatch` from the RPC table, which `haltgate_protocol::rpcs!` passes to this macro.
 macro_rules! dispatch_table {
     ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $priority:ident {
         $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident $(($stream:ident))?)*
@@ -117,7 +117,7 @@ macro_rules! dispatch_table {
             request: Request<Body>,
         ) -> futures::future::BoxFuture<'static, Response<Body>> {
             match rpc {
-                $($(Rpc::$rpc => forward_as!($roles $kind haltgate_wire::rpc::$package::$request, forwarder, request),)*)*
+                $($(Rpc::$rpc => forward_as!($roles $kind haltgate_protocol::rpc::$package::$request, forwarder, request),)*)*
             }
         }
     };
@@ -127,9 +127,6 @@ macro_rules! dispatch_table {
 macro_rules! forward_as {
     (AGENTS $kind:ident $message:ty, $forwarder:ident, $request:ident) => {
         Box::pin(std::future::ready(not_forwarded()))
-    };
-    (PROXIES $($rest:tt)*) => {
-        forward_as!(AGENTS $($rest)*)
     };
     (SETTLE $($rest:tt)*) => {
         forward_as!(AGENTS $($rest)*)
@@ -142,16 +139,8 @@ macro_rules! forward_as {
     };
 }
 
-haltgate_wire::rpcs!(dispatch_table);
+haltgate_protocol::rpcs!(dispatch_table);
 
 fn not_forwarded() -> Response<Body> {
     Status::unimplemented("the console cannot call this RPC").into_http()
-}
-
-/// Only the adapters of the HTTP API record metrics, and this process does not serve them.
-#[derive(Debug)]
-struct NoMetrics;
-
-impl AdapterMetrics for NoMetrics {
-    fn record_verdict(&self, _adapter: &str, _verdict: &str) {}
 }

@@ -10,20 +10,19 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use haltgate_audit::signed_command::{CHAIN_BYTES_MAX, Signature, TrustStore};
-use haltgate_cluster::{Node, Permit, QuotaPool};
+use haltgate_cluster::Node;
+use haltgate_limits::{Permit, QuotaPool};
 use haltgate_decision::SessionId;
-use haltgate_state_machine::Refusal;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::{Credential, Session, TokenAccess};
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError};
-use tonic::metadata::MetadataMap;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError};
+use haltgate_conversions::session_not_found;
+use haltgate_decision::identity::Identity;
 
 use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::rbac::{Target, acting_identity, describe_allowed, permits};
 use crate::auth::revocation::{CredentialError, RevocationChecker};
-use crate::identity::Identity;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::connections::ConnectionTable;
 use crate::limits::pools::Pools;
@@ -41,8 +40,6 @@ pub struct RequestContext {
     deadline: Instant,
     /// The permit that counts an agent request against `Admission::in_flight` until it is dropped.
     pub permit: Option<Arc<Permit>>,
-    /// The user's signature, if the request is a signed admin command.
-    pub signature: Option<Box<Signature>>,
 }
 
 impl RequestContext {
@@ -76,33 +73,6 @@ impl RequestContext {
         }
     }
 
-    /// Attaches the command signature from the request metadata, together with the connection's
-    /// certificate chain. The state machine verifies the signature when it applies the command.
-    pub fn with_signature(mut self, metadata: &MetadataMap) -> Result<Self, RpcError> {
-        let (Identity::User { .. }, PresentedCredential::Certificate { chain, .. }) =
-            (&self.identity, &self.caller.credential)
-        else {
-            return Ok(self);
-        };
-        let Some((at, bytes)) = haltgate_wire::admin::signed_command::signature_from_metadata(metadata)?
-        else {
-            return Ok(self);
-        };
-        // Certificates beyond the size limit cannot be used for verification and would only enlarge
-        // the log.
-        let mut left = CHAIN_BYTES_MAX;
-        let certificates = chain.iter().map_while(|der| {
-            left = left.checked_sub(der.len())?;
-            Some(der.to_vec().into())
-        });
-        self.signature = Some(Box::new(Signature {
-            at,
-            bytes,
-            certificates: certificates.collect(),
-        }));
-        Ok(self)
-    }
-
     /// Returns the caller in the form that is stored in Raft commands.
     pub fn principal(&self) -> Principal {
         let credential = match &self.caller.credential {
@@ -121,10 +91,10 @@ impl RequestContext {
             }
             PresentedCredential::ApiKey(id, _)
             | PresentedCredential::Login(id)
-            | PresentedCredential::Console(id, _) => Some(id.clone()),
+            | PresentedCredential::Console(id) => Some(id.clone()),
             PresentedCredential::Certificate { .. } | PresentedCredential::Absent => None,
         };
-        let principal = self.identity.principal();
+        let principal = Principal::from(&self.identity);
         let keys = self
             .caller
             .revocation_keys
@@ -136,7 +106,6 @@ impl RequestContext {
                 PresentedCredential::ApiKey(_, attribution) => attribution.clone(),
                 _ => None,
             },
-            signature: self.signature.clone(),
             certificate_keys: matches!(self.identity, Identity::User { .. }).then(|| keys.cloned().collect()),
             proxy: principal.proxy.or_else(|| self.caller.proxy.clone()),
             ..principal
@@ -162,8 +131,6 @@ pub struct Admission {
     pub revocation: Arc<RevocationChecker>,
     /// In-flight agent requests. Admin requests are exempt, so agents cannot delay them.
     pub in_flight: Arc<QuotaPool>,
-    /// Bytes of requests that are buffered in `PreExecStream` calls.
-    pub stream_buffer: Arc<QuotaPool>,
     /// Open response streams.
     pub streams: Arc<QuotaPool>,
     /// The connections of the client ports.
@@ -206,11 +173,10 @@ impl Admission {
         timeout: Duration,
     ) -> Result<RequestContext, RpcError> {
         let identity = self.authenticate(caller)?;
-        let identity = acting_identity(&caller.roles, rpc, |role| self.must_sign(role)).unwrap_or(identity);
+        let identity = acting_identity(&caller.roles, rpc).unwrap_or(identity);
         let arrived = Instant::now();
         let ctx = RequestContext {
             permit: None,
-            signature: None,
             identity: identity.clone(),
             caller: Arc::clone(caller),
             rpc,
@@ -230,22 +196,10 @@ impl Admission {
         Ok(ctx)
     }
 
-    /// Returns whether a user is known to need signatures. The state machine enforces them.
-    fn must_sign(&self, user: &Identity) -> bool {
-        let trust_store = self.node.reader().row::<TrustStore>(&()).ok().flatten();
-        trust_store.is_some_and(|store| !store.accepts_unsigned(&user.to_string()))
-    }
-
     /// Checks the limits that apply to a service token in addition to its role. The state
     /// machine's `token_permits` checks them again for each command.
     fn check_token_limits(&self, ctx: &RequestContext, token: &Credential) -> Result<(), RpcError> {
         let name = &token.holder.name;
-        let trust_store = self
-            .node
-            .reader()
-            .row::<TrustStore>(&())
-            .map_err(RpcError::unavailable)?;
-        let must_sign = trust_store.is_some_and(|store| !store.accepts_unsigned(name));
         let reason = match ctx.rpc {
             Rpc::HaltsEngage => return Ok(()),
             _ if token.token_access == Some(TokenAccess::HaltsOnly) => {
@@ -260,17 +214,6 @@ impl Admission {
             // The owner of an issuer can create credentials for agents.
             Rpc::IssuersSet if token.token_access != Some(TokenAccess::WithApiKeys) => {
                 "this service token cannot set issuers; issue a token with `--allow-api-keys`"
-            }
-            // Revoking a user or another token could disconnect them from the kill switch.
-            rpc if must_sign
-                && (!rpc.is_stop()
-                    || matches!(
-                        rpc,
-                        Rpc::IdentitiesRevoke | Rpc::TokensRevoke | Rpc::IssuersDelete
-                    )) =>
-            {
-                "the cluster has `require_signed_commands` set, and a service token cannot sign; exempt \
-                 its exact identity with `haltgate access command-signing set --signing-exempt`"
             }
             _ => return Ok(()),
         };
@@ -365,7 +308,7 @@ impl Admission {
 
     /// Denies access to a session of another organization, as if the session did not exist.
     pub fn deny_foreign_session(&self, ctx: &RequestContext, id: &SessionId) -> RpcError {
-        self.deny_as_not_found(ctx, &format!("session/{id}"), Refusal::SessionNotFound.into())
+        self.deny_as_not_found(ctx, &format!("session/{id}"), session_not_found())
     }
 
     /// Checks that the caller may make requests for the session.
@@ -387,7 +330,7 @@ impl Admission {
             && principal.may_act_as(&session.organization, &session.agent)
             && principal.attribution().user.as_ref() == session.user()
         {
-            return Err(Refusal::SessionNotFound.into());
+            return Err(session_not_found());
         }
         let reason = format!("this identity may not act on session/{id}");
         Err(self.deny(ctx, "session", reason))

@@ -1,17 +1,17 @@
 //! Role-based access control (RBAC).
 //!
-//! The RPC table in `haltgate_wire::rpc` assigns one of the role sets in this module to each RPC. Access is
-//! denied by default: a role that is not in the set cannot call the RPC. Identities that belong to
-//! an organization can additionally access only that organization's resources (tenant isolation).
+//! The RPC table in `haltgate_protocol::rpc` assigns one of the role sets in this module to each
+//! RPC. Access is denied by default: a role that is not in the set cannot call the RPC. Identities
+//! that belong to an organization can additionally access only that organization's resources
+//! (tenant isolation).
 
 use haltgate_cluster::Priority;
 use haltgate_decision::OrganizationId;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::BudgetTarget;
 use haltgate_state_machine::{GuardScope, Scope};
-use haltgate_wire::rpc::Rpc;
-
-use crate::identity::{Identity, Role};
+use haltgate_protocol::rpc::Rpc;
+use haltgate_decision::identity::{Identity, Role};
 
 /// The resource that a request acts on, as far as the message reveals it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,22 +51,12 @@ pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
 
 /// Returns the identity with which a user who has several `roles` calls `rpc`, or `None` if no role
 /// permits it. If several are equally suitable, this is the first one.
-pub fn acting_identity(
-    roles: &[Identity],
-    rpc: Rpc,
-    must_sign: impl Fn(&Identity) -> bool,
-) -> Option<&Identity> {
+pub fn acting_identity(roles: &[Identity], rpc: Rpc) -> Option<&Identity> {
     let may_call = |identity: &Identity, rpc| permits(identity, rpc, Target::CheckedLater);
     let permitted = roles.iter().filter(|identity| may_call(identity, rpc));
     permitted.min_by_key(|identity| {
         let needs_ownership = rpc == Rpc::GuardsPut && !may_call(identity, Rpc::GuardsPutBundle);
-        // Such a user cannot sign, so a role that is exempt from signing can do more.
-        let needs_signature = !rpc.is_stop() && must_sign(identity);
-        (
-            needs_ownership,
-            identity.organization().is_some(),
-            needs_signature,
-        )
+        (needs_ownership, identity.organization().is_some())
     })
 }
 
@@ -132,11 +122,6 @@ const SETTLE: AllowedRoles = AllowedRoles {
     proxies: true,
     ..AGENTS
 };
-/// What only an LLM proxy can do, with its certificate and without a caller's key.
-const PROXIES: AllowedRoles = AllowedRoles {
-    proxies: true,
-    ..DENY_ALL
-};
 /// Routine operations, such as engaging a halt (the kill switch).
 const OPERATE: AllowedRoles = all_users(&[Operator, Admin]);
 /// Releasing a halt and revoking trust require more privilege than engaging a halt.
@@ -190,9 +175,9 @@ const CLUSTER_INIT: AllowedRoles = AllowedRoles {
     ..cluster_users(&[Admin])
 };
 
-/// Generates `allowed_roles` and `priority` from the RPC table, which `haltgate_wire::rpcs!` passes to this
-/// macro. In each row, `$roles` names one of the constants above. Most other columns are unused
-/// here.
+/// Generates `allowed_roles` and `priority` from the RPC table, which `haltgate_protocol::rpcs!`
+/// passes to this macro. In each row, `$roles` names one of the constants above. Most other columns
+/// are unused here.
 macro_rules! role_table {
     ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $priority:ident {
         $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident $(($stream:ident))?)*
@@ -208,7 +193,7 @@ macro_rules! role_table {
     };
 }
 
-haltgate_wire::rpcs!(role_table);
+haltgate_protocol::rpcs!(role_table);
 
 /// Returns the target of a request about a halt scope.
 pub fn scope_target(scope: &Scope) -> Target<'_> {
@@ -254,13 +239,12 @@ pub fn organization_target(organization: Option<&OrganizationId>) -> Target<'_> 
 
 #[cfg(test)]
 mod tests {
-    use haltgate_audit::signed_command::CommandKind;
     use haltgate_decision::OrganizationId;
-    use haltgate_wire::rpc::Rpc;
+    use haltgate_protocol::rpc::Rpc;
 
     use super::{Target, acting_identity, permits};
     use crate::identity::caller::{Caller, PresentedCredential};
-    use crate::identity::{Identity, Role};
+    use haltgate_decision::identity::{Identity, Role};
 
     const CALLERS: [&str; 15] = [
         "org/acme/proxy/p",
@@ -366,46 +350,6 @@ mod tests {
         }
     }
 
-    /// The state machine does not trust the proposing node and checks the role again, so the two
-    /// tables must agree.
-    #[test]
-    fn signing_roles_match_rpc_roles() {
-        for kind in CommandKind::ALL {
-            let rpc = match kind {
-                CommandKind::Release => Rpc::HaltsRelease,
-                CommandKind::ChangeChannel => Rpc::ChannelsSet,
-                CommandKind::RequireCheckIn => Rpc::DetectorsRequire,
-                CommandKind::ChangeBudget => Rpc::BudgetsSet,
-                CommandKind::PutGuards => Rpc::GuardsPut,
-                CommandKind::Decide => Rpc::ApprovalsDecide,
-                CommandKind::ResetCircuit | CommandKind::ResetLatch => Rpc::SessionsResetCircuit,
-                CommandKind::Resume => Rpc::SessionsResume,
-                CommandKind::ClearLabels => Rpc::SessionsClearLabels,
-                CommandKind::ReconcileCall => Rpc::SessionsReconcileCall,
-                CommandKind::EraseArguments => Rpc::ArgumentsErase,
-                CommandKind::IssueToken => Rpc::TokensIssue,
-                CommandKind::IssueKey => Rpc::CredentialsIssue,
-                CommandKind::ReinstateIdentity => Rpc::IdentitiesReinstate,
-                CommandKind::RetireKey => Rpc::ClusterRetireKey,
-                CommandKind::SetIssuer => Rpc::IssuersSet,
-                CommandKind::SetPriceTable => Rpc::ClusterSetPriceTable,
-                CommandKind::ActivateVersion => Rpc::ClusterActivateVersion,
-                CommandKind::ChangeMembers => Rpc::ClusterRemove,
-                CommandKind::SetAuthorities => Rpc::IdentitiesSetAuthorities,
-                CommandKind::OpenConsole => Rpc::CredentialsOpenConsole,
-            };
-            for caller in CALLERS {
-                let identity =
-                    Identity::from_uris("x", [&*format!("spiffe://x/{caller}")].into_iter()).unwrap();
-                assert_eq!(
-                    kind.is_permitted_for(caller),
-                    permits(&identity, rpc, Target::CheckedLater),
-                    "{caller} {kind}"
-                );
-            }
-        }
-    }
-
     #[test]
     fn user_with_several_roles_acts_with_the_most_suitable_one() {
         let roles = [
@@ -421,18 +365,17 @@ mod tests {
             PresentedCredential::Absent,
         )
         .unwrap();
-        let must_sign = |identity: &Identity| identity.to_string() != "org/acme/operator/ada";
         for (rpc, expected) in [
             (Rpc::AccountRevokeKey, Some("org/acme/member/ada")),
             (Rpc::SessionsList, Some("cluster/auditor/ada")),
             (Rpc::HaltsEngage, Some("org/acme/admin/ada")),
-            (Rpc::BudgetsSet, Some("org/acme/operator/ada")),
-            (Rpc::GuardsPut, Some("org/acme/operator/ada")),
+            (Rpc::BudgetsSet, Some("org/acme/admin/ada")),
+            (Rpc::GuardsPut, Some("org/acme/admin/ada")),
             (Rpc::ApprovalsDecide, None),
             (Rpc::ClusterRetireKey, None),
             (Rpc::PreExec, None),
         ] {
-            let actual = acting_identity(&caller.roles, rpc, must_sign).map(ToString::to_string);
+            let actual = acting_identity(&caller.roles, rpc).map(ToString::to_string);
             assert_eq!(actual.as_deref(), expected, "{rpc:?}");
         }
     }

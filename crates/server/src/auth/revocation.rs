@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use haltgate_state_machine::command::Principal;
 use haltgate_cluster::{Clock as _, Node, SystemClock};
 use haltgate_decision::CredentialId;
 use haltgate_state_machine::query;
@@ -114,7 +115,7 @@ impl RevocationChecker {
             _ => None,
         };
         if let (Some(credential), Ok(identity)) = (revoked, &caller.identity) {
-            log.record_revoked(identity.principal(), &credential);
+            log.record_revoked(Principal::from(identity), &credential);
         }
         Err(error)
     }
@@ -166,7 +167,7 @@ impl RevocationChecker {
                     return Err(CredentialError::TokenEnded);
                 }
             }
-            PresentedCredential::Console(id, _) => {
+            PresentedCredential::Console(id) => {
                 self.check_exists(id, CredentialError::ConsoleSessionEnded)?;
                 if self.tls.crl_contains(&caller.revocation_keys) {
                     return Err(CredentialError::ConsoleCertificateRevoked);

@@ -4,9 +4,6 @@
 //! link sets. API keys are not accepted here, and the cookie is not accepted on any other route, so
 //! the HTTP API is not exposed to cross-site request forgery (CSRF). The `console` crate checks the
 //! CSRF tokens of its forms.
-//!
-//! The node signs commands for the browser, with a key derived from the session cookie. Signing in
-//! the browser would be no safer, because the node would supply the script.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,20 +13,19 @@ use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
-use haltgate_audit::signed_command::browser_key;
 use haltgate_cluster::Priority;
 use haltgate_console::{AuthenticatedUser, Login};
 use haltgate_decision::Timestamp;
 use haltgate_http_api::RpcClient;
 use haltgate_state_machine::command::{Command, TouchConsoleSession};
 use haltgate_state_machine::row::{CONSOLE_IDLE_TIMEOUT, CONSOLE_TOUCH_INTERVAL, Credential};
-use haltgate_wire::RpcError;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_decision::identity::Identity;
 
 use crate::auth::rbac::{Target, acting_identity, permits};
 use crate::http::oidc;
 use crate::http::state::{HttpState, NO_CALLER};
-use crate::identity::Identity;
 use crate::identity::bearer_credential::ConsoleToken;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::net::connection;
@@ -98,7 +94,7 @@ impl HttpState {
         if login == Login::Browser && link.is_none() && is_interactive(request) {
             self.extend_session(&caller);
         }
-        let acting = |rpc| acting_identity(&caller.roles, rpc, |_| false);
+        let acting = |rpc| acting_identity(&caller.roles, rpc);
         let is_permitted =
             |rpc: &&Rpc| permits(acting(**rpc).unwrap_or(identity), **rpc, Target::CheckedLater);
         // Forms are prefilled for the role that will submit them.
@@ -132,8 +128,7 @@ impl HttpState {
         if console.is_link != is_link {
             return Ok(None);
         }
-        let credential =
-            PresentedCredential::Console(token.id().clone(), Box::new(browser_key(token.secret())));
+        let credential = PresentedCredential::Console(token.id().clone());
         let mut caller = if is_from_issuer {
             self.signed_in_user(connection, holder.name, credential)?
         } else {
@@ -156,7 +151,7 @@ impl HttpState {
     /// Returns the time since the user signed in. This uses the system clock, because the timestamp
     /// of the last log entry does not advance while the cluster is idle.
     fn signed_in_ago(&self, caller: &Caller) -> Duration {
-        let PresentedCredential::Console(id, _) = &caller.credential else {
+        let PresentedCredential::Console(id) = &caller.credential else {
             return Duration::ZERO;
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -168,7 +163,7 @@ impl HttpState {
 
     /// Extends the idle timeout of a console session, at most once per minute.
     fn extend_session(&self, caller: &Caller) {
-        let PresentedCredential::Console(id, _) = &caller.credential else {
+        let PresentedCredential::Console(id) = &caller.credential else {
             return;
         };
         let row = self.state.node.reader().row::<Credential>(id).ok().flatten();

@@ -4,14 +4,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use haltgate_audit::Signer;
-use haltgate_cluster::{Clock as _, QuotaKey, SystemClock};
+use haltgate_cluster::{Clock as _, SystemClock};
+use haltgate_limits::QuotaKey;
 use haltgate_decision::{Attribution, CredentialId, DurationNs, Timestamp};
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::Credential;
 use rustls_pki_types::CertificateDer;
+use haltgate_decision::identity::{Identity, IdentityError, Role};
 
-use crate::identity::{Identity, IdentityError, Role, quota_key};
+use crate::identity::quota_key;
 
 /// The client that sent a request. It is stored in the request's extensions.
 #[derive(Debug)]
@@ -58,9 +59,8 @@ pub enum PresentedCredential {
     Token(CredentialId, Box<Credential>),
     /// The token of a login, which is checked like an API key.
     Login(CredentialId),
-    /// A console session or login link, which is checked like an API key. The `Signer` is derived
-    /// from the console token and signs the user's admin commands.
-    Console(CredentialId, Box<Signer>),
+    /// A console session or login link, which is checked like an API key.
+    Console(CredentialId),
 }
 
 /// A workload's JWT that this node has verified.

@@ -1,13 +1,33 @@
-//! Validates a revocation, both for a running cluster and for a restore.
+//! Derives the keys by which a certificate can be revoked, and validates a revocation, both for a
+//! running cluster and for a restore.
 
+use haltgate_decision::{Digest, hex};
 use haltgate_state_machine::command::{Principal, SetRevocation};
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::{ValidationError, admin};
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::ValidationError;
+use haltgate_conversions::admin;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+use haltgate_decision::identity::parse_uri;
 
-use crate::identity::parse_uri;
+/// Returns the two identifiers, other than its identity, by which a certificate can be revoked: its
+/// serial number and the digest of its public key. The list is empty if the certificate is
+/// malformed, in which case it has no identity either.
+pub fn revocation_keys(der: &[u8]) -> Vec<String> {
+    let Ok((_, certificate)) = X509Certificate::from_der(der) else {
+        return Vec::new();
+    };
+    let serial = serial_revocation_key(certificate.raw_serial());
+    let key = Digest::sha256(certificate.public_key().raw);
+    vec![serial, format!("spki/{key}")]
+}
+
+/// Formats a certificate's serial number as a revocation key.
+pub(crate) fn serial_revocation_key(raw: &[u8]) -> String {
+    format!("serial/{}", hex(raw).trim_start_matches('0'))
+}
 
 /// Parses an `Identities.Revoke` request.
-pub fn parse_revocation(
+pub(crate) fn parse_revocation(
     message: &proto::IdentitiesRevokeRequest,
     by: Principal,
 ) -> Result<SetRevocation, ValidationError> {

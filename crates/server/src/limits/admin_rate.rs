@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use haltgate_decision::OrganizationId;
-use haltgate_wire::RpcError;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::rpc::Rpc;
 
 use crate::limits::token_bucket::{RateLimiter, rate_limited, retry_after_ms};
 
@@ -99,24 +99,18 @@ impl AdminRateLimiter {
     /// Charges one admin command to the user's rate limit and returns how long the command must
     /// wait.
     ///
-    /// A signed command also writes the signer's certificates to the log. Their size, divided by
-    /// [`EXEMPT_MESSAGE_BYTES`], is charged as additional commands.
-    ///
     /// A stop command that exceeds the limit may wait for up to a quarter of `timeout`, which
     /// leaves time to commit it. Any other command that exceeds the limit is rejected.
     pub fn check_command(
         &self,
         user: Arc<str>,
         rpc: Rpc,
-        certificate_bytes: usize,
         timeout: Duration,
         now: Instant,
     ) -> Result<Duration, RpcError> {
-        let extra = certificate_bytes / EXEMPT_MESSAGE_BYTES;
         if !rpc.is_stop() {
-            let taken = self.commands.take(Arc::clone(&user), now);
+            let taken = self.commands.take(user, now);
             taken.map_err(|wait| rate_limited("admin", "admin commands from this user", wait))?;
-            self.commands.spend(user, extra, now);
             return Ok(Duration::ZERO);
         }
         let (key, max_wait) = ((user, rpc == Rpc::HaltsEngage), STOP_WAIT_MAX.min(timeout / 4));
@@ -128,7 +122,7 @@ impl AdminRateLimiter {
                 "stop commands",
             ));
         }
-        self.stops.spend(key, extra.saturating_add(1), now);
+        self.stops.spend(key, 1, now);
         Ok(wait)
     }
 }
@@ -175,27 +169,25 @@ mod tests {
     #[test]
     fn commands_are_limited_per_user_and_rejections_are_free() {
         let (limiter, now) = (AdminRateLimiter::default(), Instant::now());
-        // Columns: user, RPC, certificate bytes, timeout in ms, accepted commands out of 1,000,
+        // Columns: user, RPC, timeout in ms, accepted commands out of 1,000,
         // wait of the last accepted command in ms.
         let rows = [
-            ("eve", Rpc::GuardsPutBundle, 2_047, 5_000, 100, Some(0)),
-            ("eve", Rpc::SessionsTerminate, 0, 5_000, 31, Some(500)),
-            ("eve", Rpc::SessionsPause, 0, 5_000, 0, None),
-            ("eve", Rpc::HaltsEngage, 0, 5_000, 31, Some(500)),
-            ("ada", Rpc::HaltsEngage, 0, 400, 23, Some(100)),
-            ("bob", Rpc::GuardsPutBundle, 8 << 10, 5_000, 20, Some(0)),
-            ("bob", Rpc::HaltsEngage, 8 << 10, 5_000, 7, Some(500)),
+            ("eve", Rpc::GuardsPutBundle, 5_000, 100, Some(0)),
+            ("eve", Rpc::SessionsTerminate, 5_000, 31, Some(500)),
+            ("eve", Rpc::SessionsPause, 5_000, 0, None),
+            ("eve", Rpc::HaltsEngage, 5_000, 31, Some(500)),
+            ("ada", Rpc::HaltsEngage, 400, 23, Some(100)),
         ];
-        for (user, rpc, certificates, timeout_ms, accepted, last_ms) in rows {
+        for (user, rpc, timeout_ms, accepted, last_ms) in rows {
             let timeout = Duration::from_millis(timeout_ms);
-            let check = |now| limiter.check_command(user.into(), rpc, certificates, timeout, now);
+            let check = |now| limiter.check_command(user.into(), rpc, timeout, now);
             let waits = Vec::from_iter((0..1_000).filter_map(|_| check(now).ok()));
             let last = waits.last().map(Duration::as_millis);
             assert_eq!((waits.len(), last), (accepted, last_ms), "{user}: {rpc:?}");
         }
         let later = now + Duration::from_millis(50);
         for rpc in [Rpc::GuardsPutBundle, Rpc::SessionsPause, Rpc::HaltsEngage] {
-            let result = limiter.check_command("eve".into(), rpc, 0, Duration::from_secs(5), later);
+            let result = limiter.check_command("eve".into(), rpc, Duration::from_secs(5), later);
             assert!(result.is_ok(), "{rpc:?}");
         }
     }

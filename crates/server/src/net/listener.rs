@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
+use haltgate_state_machine::command::Principal;
+use haltgate_limits::QuotaKey;
 use futures::FutureExt as _;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
@@ -14,12 +16,15 @@ use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
+use haltgate_decision::identity::{Identity, IdentityError};
 
+use crate::identity;
 use crate::auth::admission::Admission;
 use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::revocation::RevocationChecker;
+use crate::identity::revocation_key::revocation_keys;
 use crate::identity::caller::{Caller, PresentedCredential};
-use crate::identity::{Identity, IdentityError, quota_key};
+use crate::identity::quota_key;
 use crate::limits::connections::{ConnectionSlot, ConnectionTable};
 use crate::limits::handshake_pacer::{FleetLabel, HandshakePacer, Turn};
 use crate::limits::token_bucket::BoundedSet;
@@ -197,13 +202,13 @@ impl Acceptor {
         let (result, revoked) = with_revoked_leaf(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)).await;
         drop(handshake_permit);
         if let Some(leaf) = revoked
-            && let Ok(identity) = Identity::from_certificate(self.revocation.tls.trust_domain(), &leaf)
+            && let Ok(identity) = identity::from_certificate(self.revocation.tls.trust_domain(), &leaf)
         {
-            let key = haltgate_audit::signed_command::revocation_keys(&leaf)
+            let key = revocation_keys(&leaf)
                 .into_iter()
                 .next();
             let credential = format!("{}, which is listed in a CRL", key.unwrap_or_default());
-            self.failures.record_revoked(identity.principal(), &credential);
+            self.failures.record_revoked(Principal::from(&identity), &credential);
         }
         let (stream, caller, label) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
             tracing::debug!(%error, peer = %from, "TLS handshake failed");
@@ -334,13 +339,13 @@ async fn handshake(
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let (identity, credential, mut revocation_keys) = match chain.first() {
         Some(leaf) => (
-            Identity::from_certificate(tls.trust_domain(), leaf),
+            identity::from_certificate(tls.trust_domain(), leaf),
             PresentedCredential::Certificate {
                 not_after: not_after(leaf).unwrap_or(0),
                 chain: chain.to_vec(),
                 verified_at: AtomicU64::new(generation),
             },
-            haltgate_audit::signed_command::revocation_keys(leaf),
+            revocation_keys(leaf),
         ),
         None => (
             Err(IdentityError::Missing),
@@ -354,7 +359,7 @@ async fn handshake(
         proxy: None,
         quota_key: match &identity {
             Ok(identity) => quota_key::for_identity(identity),
-            Err(_) => quota_key::for_address(address),
+            Err(_) => QuotaKey::for_address(address),
         },
         identity,
         address,

@@ -9,10 +9,10 @@ use haltgate_state_machine::command::{
     ChangeBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport, EndConsole,
     EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
     PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn, ResetLatch, RetireKey,
-    RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetIssuer, SetPriceTable, SetRevocation,
+    RevealSecrets, RevokeCredential, RevokeToken, SetIssuer, SetPriceTable, SetRevocation,
     ViewArguments,
 };
-use haltgate_state_machine::command::{ChargeOutageUsage, IssuePersonalKey, RenewProxyLease, SignOut};
+use haltgate_state_machine::command::{IssuePersonalKey, SignOut};
 
 use crate::auth::rbac::{
     Target, budget_write_target, guard_write_target, holder_target, organization_target, scope_target,
@@ -45,8 +45,6 @@ targets! {
     PostExec         => |_| Target::CheckedLater;
     EndSession       => |_| Target::CheckedLater;
     RenewHolds       => |_| Target::CheckedLater;
-    RenewProxyLease  => |_| Target::CheckedLater;
-    ChargeOutageUsage => |command| Target::Organization(&command.caller.organization);
     Redeem           => |_| Target::CheckedLater;
     Decide           => |_| Target::CheckedLater;
     ControlSession   => |_| Target::CheckedLater;
@@ -64,7 +62,6 @@ targets! {
     ClearLabels      => |_| Target::CheckedLater;
     PutBundle        => |_| Target::CheckedLater;
     RetireKey        => |_| Target::Cluster;
-    SetAuthorities   => |_| Target::Cluster;
     SetIssuer        => |_| Target::Cluster;
     SetPriceTable    => |_| Target::Cluster;
     SetRevocation    => |_| Target::CheckedLater;

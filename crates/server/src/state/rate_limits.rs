@@ -7,10 +7,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use haltgate_cluster::{Permit, QuotaKey, QuotaPool};
+use haltgate_limits::{Permit, QuotaKey, QuotaPool};
 use haltgate_decision::{Keyword, OrganizationId, SessionId};
-use haltgate_wire::RpcError;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
 
 use crate::auth::admission::RequestContext;
 use crate::config::LimitsSection;
@@ -93,21 +92,10 @@ impl RateLimits {
 
     /// Charges a PreExec request to its session.
     pub fn check_session(&self, ctx: &RequestContext, session: &SessionId) -> Result<(), RpcError> {
-        // A streamed request has already taken its token in `wait_for_call`.
-        if ctx.rpc == Rpc::PreExecStream {
-            return Ok(());
-        }
         let subject = "this session, which `limits.calls_per_second_per_session` sets";
         let key = (ctx.caller.quota_key.name(), session.clone());
         let taken = self.sessions.take(key, Instant::now());
         taken.map_err(|wait| self.refuse("calls", subject, wait))
-    }
-
-    /// Waits until the session's limit allows one request of a `PreExecStream`.
-    pub async fn wait_for_call(&self, caller: &Caller, session: &str) {
-        if let Ok(session) = SessionId::parse(session) {
-            self.sessions.wait((caller.quota_key.name(), session)).await;
-        }
     }
 
     /// Charges the lookup of a credential that this node does not know to the client's network.
@@ -179,9 +167,7 @@ impl RateLimits {
     /// Charges an admin command to a tenant user. A stop command may wait briefly instead of failing.
     pub async fn check_admin_command(&self, ctx: &RequestContext) -> Result<(), RpcError> {
         let (user, timeout, now) = (ctx.caller.quota_key.name(), ctx.time_left(), Instant::now());
-        let certificates = ctx.signature.iter().flat_map(|signature| &signature.certificates);
-        let bytes = certificates.map(|der| der.len()).sum();
-        let wait = self.admin.check_command(user, ctx.rpc, bytes, timeout, now);
+        let wait = self.admin.check_command(user, ctx.rpc, timeout, now);
         let label = if ctx.rpc.is_stop() { "admin_stop" } else { "admin" };
         let rejected = &self.metrics.rate_limited_total;
         let wait = wait.inspect_err(|_| rejected.with_label_values(&[label]).inc())?;

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use haltgate_cluster::PROBE_ORGANIZATION;
+use haltgate_decision::identity::PROBE_ORGANIZATION;
 use haltgate_decision::params::json::Value;
 use haltgate_decision::{
     AgentId, Digest, NanoUsd, OrganizationId, Reason, RequestId, SessionId, ToolName, Verdict, hex,
@@ -21,9 +21,9 @@ use haltgate_pipeline::evaluate::{apply_speculatively, evaluate_call, expect_ver
 use haltgate_state_machine::command::{EndSession, Engage, PreExec, Principal, Register, Release};
 use haltgate_state_machine::row::{CALL_WINDOW, Fault, HaltMode, Read as _, Rows};
 use haltgate_state_machine::{Command, Overlay, Reply, Scope};
-use haltgate_wire::agent::RuleInput;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::{Code, RpcError};
+use haltgate_conversions::agent::RuleInput;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;
@@ -73,7 +73,7 @@ async fn run(state: &Arc<ServerState>, ctx: &RequestContext) -> Result<proto::Ha
     let session = state.propose(ctx, register).await?.session;
     let started = Instant::now();
     // Engage the halt as a member of the probe organization. If a cluster-wide user engaged it,
-    // releasing it would require that user's signature, which this node cannot create.
+    // the probe could not release it.
     let by = Principal {
         organization: probe.organization.clone(),
         ..ctx.principal()
@@ -321,13 +321,11 @@ mod tests {
             seed: [1; 16],
             version: haltgate_state_machine::VERSION,
             authenticated_by_node: Vec::new(),
-            clock: None,
             commands: vec![Command::Init(Init {
                 chain_id: "c".to_owned(),
                 by: Principal::cluster_wide("cluster/admin/root"),
                 default_guard,
                 allow_unbudgeted_organizations: false,
-                authorities: None,
             })],
         };
         let mut overlay = Overlay::over(&rows);

@@ -10,7 +10,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use haltgate_audit::signed_command::TrustStore;
 use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -97,12 +96,6 @@ pub fn warnings(state: &ServerState) -> Vec<String> {
         found.push(format!(
             "its certificate expires in {number} {unit}; replace the files tls.cert and tls.key, which are reloaded automatically"
         ));
-    }
-    if let Ok(Some(row)) = state.node.reader().row::<TrustStore>(&())
-        && crate::auth::command_signing_cas::differs_from(&state.config, &row)
-    {
-        let warning = "the CAs in its tls.ca differ from those in `haltgate access command-signing show`; finish the CA rotation (docs/runbooks/replace-ca.md)";
-        found.push(warning.to_owned());
     }
     let disk = state.node.disk_space();
     // Warn when the free space is less than 1.5 times the minimum.

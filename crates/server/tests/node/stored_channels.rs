@@ -4,12 +4,12 @@
 
 use std::net::TcpListener;
 
-use haltgate_wire::admin::{budget, signed_command};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::channels_client::ChannelsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
+use haltgate_protocol::admin::budget;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::channels_client::ChannelsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -17,7 +17,7 @@ use crate::console::create_pending_call;
 use crate::fixture::{TestNode, call};
 use crate::http_api::issue;
 use crate::notification_channels::{DELIVERY_TIMEOUT, receiver};
-use crate::protocol_adapters::install_guard;
+use crate::relayed_calls::install_guard;
 
 const ROOT: &str = "cluster/admin/root";
 const OLGA: &str = "org/acme/operator/olga";
@@ -298,30 +298,4 @@ async fn stored_channel_reaches_only_the_private_origins_that_the_node_lists() {
     assert!(test(&mut olga, OWN).await.unwrap().contains("HTTP 307"));
     assert_eq!(test(&mut olga, OWN).await.unwrap(), "");
     node.stop().await;
-}
-
-#[test]
-fn signed_text_covers_the_secrets_of_a_channel_without_revealing_them() {
-    let base = set(OWN, "https://a.example");
-    let text = |change: fn(&mut admin::ChannelsSetRequest)| {
-        let mut request = base.clone();
-        change(&mut request);
-        signed_command::for_request(&request).map(|command| command.to_string())
-    };
-    let texts = std::collections::BTreeSet::from([
-        text(|_| {}),
-        text(|request| request.url.push('3')),
-        text(|request| request.salt.push_str("hunter2")),
-        text(|request| request.signing_secret.push_str("hunter2")),
-        text(|request| request.signing_secret.push_str("hunter3")),
-    ]);
-    assert_eq!(
-        texts
-            .iter()
-            .flatten()
-            .filter(|text| !text.contains("hunter"))
-            .count(),
-        5
-    );
-    assert_eq!(text(|request| request.dry_run = true), None);
 }

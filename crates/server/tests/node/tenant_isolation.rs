@@ -12,20 +12,20 @@
 
 mod lists;
 
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
-use haltgate_wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_client::AuditClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
+use haltgate_protocol::proto::haltgate::admin::v1::sessions_client::SessionsClient;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_client::AuditClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::rpc::Rpc;
 use tonic::{Code as GrpcCode, Status};
 
 use crate::fixture::{BoxError, TestNode, call};
@@ -150,13 +150,8 @@ const LOOKUPS: [&str; 51] = [
 /// The RPCs that need no lookup test. They refer to no tenant resource, require a cluster-wide
 /// role, take a ticket (which any bearer may use), or are covered by the `lists` module.
 const EXEMPT: &[&str] = &[
-    "PreExecStream",
     // The module `multiplex` tests this one.
     "Multiplex",
-    // Only proxies may call these. The state machine's tests in `proxy_outage` cover them.
-    "ProbeNode",
-    "RenewProxyLease",
-    "ReportOutageUsage",
     "Redeem",
     "VerifyAuthorization",
     // The module `event_streams` tests this one.
@@ -193,8 +188,6 @@ const EXEMPT: &[&str] = &[
     "Cluster.RetireKey",
     "Cluster.SetPriceTable",
     "Identities.List",
-    "Identities.GetAuthorities",
-    "Identities.SetAuthorities",
     "Issuers.Set",
     "Issuers.List",
     "Issuers.Delete",
@@ -558,7 +551,7 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             match lookup {
                 "Guards.Put" => guards.put(put).await.map(drop),
                 _ => guards
-                    .put_bundle(haltgate_wire::admin::guard_bundle::from_single_put(put))
+                    .put_bundle(haltgate_conversions::admin::guard_bundle::from_single_put(put))
                     .await
                     .map(drop),
             }

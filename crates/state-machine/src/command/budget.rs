@@ -85,7 +85,7 @@ impl BudgetSettings {
     }
 }
 
-/// Describes the change unambiguously. This text is signed and written to the audit log.
+/// Describes the change unambiguously. This text is written to the audit log.
 impl fmt::Display for BudgetAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -129,7 +129,7 @@ impl fmt::Display for BudgetSettings {
         option(f, "argument", argument.as_deref().map(word))?;
         option(f, "period", *period)?;
         if let Some(zone) = time_zone {
-            // The digest keeps a node from substituting other transitions in a signed command.
+            // The digest identifies the transitions, which depend on the time zone database.
             write!(
                 f,
                 " time_zone {} transitions {}",

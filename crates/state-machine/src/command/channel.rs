@@ -3,13 +3,11 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use haltgate_decision::Digest;
-
-use crate::row::channel::{ChannelEvent, ChannelId, Destination, Secret, StoredChannel};
+use crate::row::channel::{ChannelEvent, ChannelId, Destination, StoredChannel};
 use crate::row::refusal::{InvalidError, NotFoundError, Refusal};
 
 haltgate_decision::stored! {
-    /// A change to a channel. Its text is signed and written to the audit log.
+    /// A change to a channel. Its text is written to the audit log.
     pub enum ChannelAction {
         /// Creates or changes the channel.
         0 Set {
@@ -17,8 +15,6 @@ haltgate_decision::stored! {
             0 destination: Option<Destination>,
             /// The new events. An empty set keeps them, or selects all for a new channel.
             1 events: BTreeSet<ChannelEvent>,
-            /// Random text that prevents a reader of the signed digest from guessing the URL.
-            2 salt: Secret,
         },
         /// Deletes the channel.
         1 Delete,
@@ -36,10 +32,7 @@ impl ChannelAction {
         old: Option<&StoredChannel>,
     ) -> Result<Option<StoredChannel>, Refusal> {
         let existing = || old.ok_or_else(|| NotFoundError::Channel(id.to_string()));
-        let Self::Set {
-            destination, events, ..
-        } = self
-        else {
+        let Self::Set { destination, events } = self else {
             existing()?;
             return Ok(None);
         };
@@ -57,34 +50,11 @@ impl ChannelAction {
             },
         }))
     }
-
-    /// Returns a digest of the secrets, which lets a user sign them without revealing them.
-    pub fn secrets_digest(&self) -> Option<Digest> {
-        let Self::Set {
-            destination: Some(destination),
-            salt,
-            ..
-        } = self
-        else {
-            return None;
-        };
-        let secret = destination.signing_secret.as_ref().map_or("", Secret::expose);
-        let parts = [salt.expose(), destination.url.expose(), secret];
-        Some(Digest::sha256(
-            parts
-                .map(|part| format!("{}:{part}", part.len()))
-                .concat()
-                .as_bytes(),
-        ))
-    }
 }
 
 impl fmt::Display for ChannelAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self::Set {
-            destination, events, ..
-        } = self
-        else {
+        let Self::Set { destination, events } = self else {
             return f.write_str("delete");
         };
         f.write_str("set")?;

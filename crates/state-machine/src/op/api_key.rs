@@ -21,8 +21,7 @@ pub(crate) fn issue(ctx: &mut ApplyContext<'_>, command: &IssueCredential) -> Ap
     ctx.check_access(&command.by, holder.organization.as_ref(), || {
         AccessError::ApiKeys(holder.name.clone())
     })?;
-    // The user signs only the holder's name, so the organization under which the key is listed and
-    // revoked must match that name.
+    // The organization under which the key is listed and revoked must match the holder's name.
     let matches_name = |id: &OrganizationId| holder.name.starts_with(&format!("org/{id}/"));
     let organization = holder.organization.clone().filter(matches_name);
     // The holder must be an agent, or a proxy that may act as at least one agent.
@@ -51,7 +50,6 @@ fn create(
     let expires_at = ctx.now().plus(command.valid_for);
     let credential = Credential {
         holder: Principal {
-            signature: None,
             ..command.holder.clone()
         },
         secret: command.secret,

@@ -1,17 +1,15 @@
 //! The commands that configure the cluster as a whole: its initialization, state machine version,
-//! membership, command-signing CAs and price table.
+//! membership and price table.
 //!
-//! The command-signing CAs are the certificate authorities whose users can sign admin commands.
-//! They are stored as a `TrustStore`. The state machine version selects the behavior that all
-//! replicas follow, so that nodes can be upgraded one at a time.
+//! The state machine version selects the behavior that all replicas follow, so that nodes can be
+//! upgraded one at a time.
 
-use haltgate_audit::signed_command::{CommandKind, TrustStore};
 use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{ActivateVersion, Init, RecordMembership, SetAuthorities, SetPriceTable};
+use crate::command::{ActivateVersion, Init, RecordMembership, SetPriceTable};
 use crate::row::price::PriceFile;
-use crate::row::refusal::{AccessError, InvalidError, PreconditionError, ProofError, Refusal};
+use crate::row::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{Chain, Cluster, Record, Requester, SharedGuard};
 use crate::scope::GuardScope;
@@ -26,11 +24,6 @@ pub(crate) fn init(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
     init.default_guard.check_as_initial()?;
     if init.default_guard.parent.is_some() {
         return Err(InvalidError::ParentWithoutOrganization(GuardScope::Default).into());
-    }
-    let authorities = init.authorities.as_ref();
-    if let Some(trust_store) = authorities {
-        check_trust_store(trust_store)?;
-        ctx.save(Record::new((), trust_store.clone()));
     }
     ctx.initialized = true;
     ctx.cluster = Cluster {
@@ -55,7 +48,6 @@ pub(crate) fn init(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         operator_id: init.by.name.clone(),
         policy_digest: guard.digest().as_bytes().to_vec(),
         facts: Some(guard.body().into()),
-        signed_command: authorities.map(|trust_store| trust_store.to_command().to_string()),
         ..ctx.entry(Kind::Genesis)
     });
     ctx.save(Record::new(GuardScope::Default, SharedGuard::from(guard)));
@@ -101,29 +93,6 @@ pub(crate) fn record_membership(ctx: &mut ApplyContext<'_>, members: &RecordMemb
     Ok(Reply::Done(ctx.position(sequence)))
 }
 
-/// Replaces the command-signing CAs. `step::command_signature` has already verified this command's
-/// signature against both the current CAs and the new ones.
-pub(crate) fn set_authorities(ctx: &mut ApplyContext<'_>, set: &SetAuthorities) -> ApplyResult {
-    let new = &set.authorities;
-    check_trust_store(new)?;
-    if ctx.proof.is_none() {
-        let error = AccessError::Signature(CommandKind::SetAuthorities, ProofError::Unsigned);
-        return Err(ctx.permission_denied(&set.by, error));
-    }
-    ctx.idempotent(Requester::identity(&set.by), &set.request, |ctx| {
-        let sequence = ctx.record(Entry {
-            detail: Detail::AuthoritiesSet {
-                authorities: new.certificates.len(),
-                require_signed_commands: new.required,
-                signing_exempt: new.signing_exempt.len(),
-            },
-            ..ctx.admin_entry(Kind::AuthoritiesSet, &set.by, &set.request, &set.justification)
-        });
-        ctx.save(Record::new((), new.clone()));
-        Ok(Reply::Done(ctx.position(sequence)))
-    })
-}
-
 /// Stores or deletes the price table. The state machine never reads its contents, which the
 /// receiving node has validated.
 pub(crate) fn set_price_table(ctx: &mut ApplyContext<'_>, set: &SetPriceTable) -> ApplyResult {
@@ -140,9 +109,4 @@ pub(crate) fn set_price_table(ctx: &mut ApplyContext<'_>, set: &SetPriceTable) -
         }
         Ok(Reply::Done(ctx.position(sequence)))
     })
-}
-
-fn check_trust_store(trust_store: &TrustStore) -> Result<(), InvalidError> {
-    let result = trust_store.check_well_formed();
-    result.map_err(|error| InvalidError::TrustStore(error.to_string()))
 }

@@ -70,7 +70,6 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyRe
     let credential = Credential {
         holder: Principal {
             credential: None,
-            signature: None,
             certificate_keys: None,
             ..command.by.clone()
         },
@@ -117,7 +116,6 @@ fn create_link(ctx: &ApplyContext<'_>, command: &OpenConsole) -> ApplyResult<Con
             .until
             .map_or(latest_expiry, |until| until.min(latest_expiry)),
         is_link: true,
-        proof: ctx.proof.clone(),
     })
 }
 
@@ -131,7 +129,6 @@ fn redeem_link(ctx: &mut ApplyContext<'_>, link: &CredentialId) -> ApplyResult<C
     remove(ctx, link)?;
     Ok(ConsoleSession {
         is_link: false,
-        proof: ctx.proof.clone(),
         ..console
     })
 }

@@ -6,9 +6,9 @@
 //! Each change increments the halt epoch, so that nodes notice it as they notice a revocation. The
 //! epoch also serves as the revision, which is therefore never reused.
 
-use haltgate_audit::signed_command::CommandKind;
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::Keyword;
+use haltgate_decision::identity::parse_user;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::SetIssuer;
@@ -24,8 +24,8 @@ use crate::step::{pending_actions, revocation};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetIssuer) -> ApplyResult {
     let by = &command.by;
-    if by.organization.is_some() || !CommandKind::SetIssuer.is_permitted_for(&by.name) {
-        return Err(ctx.permission_denied(by, AccessError::Role(CommandKind::SetIssuer)));
+    if by.organization.is_some() || parse_user(&by.name) != Some((None, "admin")) {
+        return Err(ctx.permission_denied(by, AccessError::Issuers));
     }
     ctx.idempotent(Requester::identity(by), &command.request, |ctx| {
         match &command.issuer {

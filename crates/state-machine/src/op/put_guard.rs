@@ -202,7 +202,7 @@ pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyR
     let version = stored.as_ref().map_or(0, |stored| stored.version);
     let earlier = rows.guard(&put.scope)?;
     // The command names the version that it expects to replace, or 0 to replace any version. A
-    // signed command must always name the current version, so that it cannot be replayed to restore
+    // signed change must always name the current version, so that it cannot be replayed to restore
     // an old guard.
     if (put.guard.version != 0 || is_signed) && put.guard.version != version {
         let (scope, expected) = (put.scope.clone(), put.guard.version);

@@ -8,7 +8,7 @@
 //! Issuing API keys is opt-in, because they outlive the token. Revoking them with it would
 //! disconnect every tenant whenever the token is rotated.
 
-use haltgate_audit::signed_command::{TOKEN_SEPARATOR, parse_user, user_name};
+use haltgate_decision::identity::{TOKEN_SEPARATOR, parse_user, user_name};
 use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
@@ -55,7 +55,7 @@ impl IssueToken {
         let prefix = organization.map_or_else(|| "cluster".to_owned(), |id| format!("org/{id}"));
         let (role, issuer, name) = (&self.role, user_name(&self.by.name), &self.name);
         // A tenant's user can have the same name as a cluster-wide user, and must not be able to
-        // issue a token that inherits the signing exemption of that user's token.
+        // issue a token with the same identity as that user's token.
         match (organization, &self.by.organization) {
             (Some(_), None) => {
                 format!("{prefix}/{role}/{issuer}{TOKEN_SEPARATOR}cluster{TOKEN_SEPARATOR}{name}")

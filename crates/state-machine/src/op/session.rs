@@ -131,7 +131,7 @@ fn apply_action(ctx: &mut ApplyContext<'_>, action: &ControlSession, mut target:
             let Some(mut session) = target.open else {
                 return block_key(ctx, action, &target);
             };
-            block_session_key(ctx, &mut session);
+            block_session_key(&mut session);
             let (by, reason) = (&action.by.name, &action.justification);
             let sequence = terminate(ctx, session, by, reason, WORK_PER_COMMAND_MAX)?.sequence;
             return Ok(Reply::Session(SessionStatus::Terminated, ctx.position(sequence)));
@@ -190,7 +190,7 @@ fn block_key(ctx: &mut ApplyContext<'_>, action: &ControlSession, target: &Targe
     let ended_at = session.ended_at.ok_or(PreconditionError::SessionEnded)?;
     let removal = Timer::SessionRemoval(session.id.clone());
     ctx.cancel(ended_at.plus(session.retention()), removal.clone());
-    block_session_key(ctx, &mut session);
+    block_session_key(&mut session);
     ctx.schedule(ended_at.plus(session.retention()), removal);
     ctx.save(session);
     let entry = ctx.admin_entry(
@@ -203,8 +203,7 @@ fn block_key(ctx: &mut ApplyContext<'_>, action: &ControlSession, target: &Targe
     Ok(Reply::Session(SessionStatus::Terminated, ctx.position(sequence)))
 }
 
-/// Adds the session to an audit entry. It is the session that the user named, because the user's
-/// signature covers that ID.
+/// Adds the session that the user named to an audit entry.
 fn with_target(entry: Entry, named: &SessionId, target: &Target) -> Entry {
     Entry {
         session_id: named.to_string(),

@@ -6,7 +6,7 @@
 //! The change increments the halt epoch, the counter that nodes already watch for kill switch
 //! changes. That is how they notice it.
 
-use haltgate_audit::signed_command::TOKEN_SEPARATOR;
+use haltgate_decision::identity::TOKEN_SEPARATOR;
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::OrganizationId;
 
@@ -65,7 +65,7 @@ fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     let existing = ctx.rows.get::<Revoked>(&command.revocation_key)?;
     let (owner, caller) = (existing.as_ref().map(Revoked::owner), Owner::of(&command.by));
     // INVARIANT: revoking again never removes the requirement that two users reinstate. Revoking
-    // needs no signature, so it must not be able to weaken a protection.
+    // needs only one user, so it must not be able to weaken a protection.
     let was_two_person = existing.as_ref().is_some_and(|revoked| revoked.two_person);
     let adds_two_person =
         command.two_person && !was_two_person && owner.is_none_or(|owner| owner.permits(&command.by));

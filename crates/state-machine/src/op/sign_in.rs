@@ -275,7 +275,6 @@ fn create_credential(
             revocation_keys: Vec::new(),
             until: ctx.now().plus(CONSOLE_SESSION_TTL.min(login.sign_in_interval)),
             is_link: true,
-            proof: None,
         }),
         ..user::new_credential(ctx, user, false, command.secret, expires_at)
     };
@@ -296,7 +295,7 @@ fn create_credential(
     })
 }
 
-/// Issues a personal key. It needs no signature, because an admin has signed the issuer.
+/// Issues a personal key.
 pub(crate) fn issue_key(ctx: &mut ApplyContext<'_>, command: &IssuePersonalKey) -> ApplyResult {
     let Some(user) = user::of_caller(ctx, &command.by)?.filter(User::is_member) else {
         return Err(ctx.permission_denied(&command.by, AccessError::NotSignedIn));

@@ -73,9 +73,6 @@ haltgate_decision::stored! {
         1 until: Timestamp,
         /// Whether this is a link that has not been opened yet.
         2 is_link: bool,
-        /// The [proof](haltgate_audit::signed_command::Proof) that the session's signing key belongs to the
-        /// user. Without it, the session cannot sign commands.
-        3 proof: Option<String>,
     }
 }
 

@@ -3,7 +3,7 @@
 //! A halt's mode determines whether it denies calls, makes them wait (pause), or only
 //! refuses new sessions (drain). Every change increments a cluster-wide counter, the halt epoch.
 
-use haltgate_audit::signed_command::user_name;
+use haltgate_decision::identity::user_name;
 use haltgate_decision::{DurationNs, HaltMode, Timestamp};
 
 use crate::owner::Owner;

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_decision::{AgentId, AttributeValue, Digest, DurationNs, OrganizationId};
+use haltgate_decision::identity::PROBE_ORGANIZATION;
 
 use crate::encoding::{Canonical, encoded_len};
 pub use crate::principal::IssuerRef;
-use crate::principal::PROBE_ORGANIZATION;
 use crate::row::halt::FirstRequest;
 use crate::row::refusal::InvalidError;
 use crate::row::user::UserCredential;
@@ -133,7 +133,7 @@ impl Issuer {
         self.login.as_ref().map_or(&[], |login| login.roles.as_slice())
     }
 
-    /// Returns the digest that an admin signs.
+    /// Returns the digest that identifies these settings in the audit log.
     pub fn digest(&self) -> Digest {
         Canonical::new("haltgate issuer v1").put(0, self).digest()
     }

@@ -71,8 +71,6 @@ haltgate_decision::stored! {
         21 ConsoleIndex(String, CredentialId),
         /// The cursor of a notification channel, by the channel's name.
         22 Channel(String),
-        /// The command-signing CAs.
-        23 Authorities,
         /// The usage of an agent in the current hour, for one model and tool.
         50 CurrentUsage(UsageOwner, UsageName),
         /// The usage of an agent in the period that starts at this time.
@@ -130,11 +128,6 @@ haltgate_decision::stored! {
         185 ExhaustedBalance(BalanceKey),
         /// A stored channel, by the text of its ID.
         193 StoredChannel(String),
-        /// The leases of LLM proxies.
-        210 ProxyLeases,
-        /// An index of the runs that have been stopped or terminated. An entry lasts as long as its
-        /// run, even if the stop is lifted.
-        211 StoppedRun(RunId),
         /// A remembered answer.
         220 Answer(AnswerId),
         /// The settings of an issuer.

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use haltgate_audit::signed_command::{parse_user, user_name};
+use haltgate_decision::identity::{parse_user, user_name};
 use haltgate_decision::tool_catalog::LEVEL_MAX;
 use haltgate_decision::{Digest, DurationNs, Pattern};
 

@@ -7,9 +7,8 @@
 //! The message of an [`AccessError`] is also written to the audit log, where it is hashed. Changing
 //! one therefore needs a new [state machine version](crate::version).
 
-use haltgate_audit::signed_command::CommandKind;
 use haltgate_decision::{
-    ApprovalId, CredentialId, GuardId, Keyword, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp,
+    ApprovalId, CredentialId, GuardId, Keyword, NanoUsd, OrganizationId, RequestId, SessionId,
 };
 use minicbor::{Decode, Encode};
 
@@ -118,10 +117,8 @@ haltgate_decision::stored! {
         13 GuardSignatureMissing(GuardScope, Box<GuardScope>),
         #[error("{0}: it belongs to the cluster, so only a cluster operator can change it")]
         14 OwnedByCluster(String),
-        #[error("{0}: the caller's role does not permit this command")]
-        21 Role(CommandKind),
-        #[error("{0}: {1}")]
-        22 Signature(CommandKind, ProofError),
+        #[error("changing an issuer: the caller's role does not permit this command")]
+        21 Issuers,
         #[error("identity {0}: the caller's own certificate was revoked")]
         23 RevokedCaller(String),
         #[error("issuing the service token {0}: a token cannot have a permission that its issuer lacks; choose your own role and organization")]
@@ -158,29 +155,6 @@ haltgate_decision::stored! {
         235 SignInLimits,
         #[error("signing in with this issuer: the user belongs to the issuer {0}; sign in with that one")]
         236 OtherIssuer(Keyword),
-    }
-
-    /// The reason why an admin command has no valid proof that its user signed it.
-    #[derive(thiserror::Error)]
-    #[expect(missing_docs, reason = "the message describes each variant")]
-    pub enum ProofError {
-        #[error("the command is not signed")]
-        0 Unsigned,
-        #[error(
-            "the command is not signed, but require_signed_commands is enabled; use the CLI or a console \
-             session opened with `haltgate console`, both of which sign commands, or exempt the user with \
-             `haltgate access command-signing set --signing-exempt`"
-        )]
-        1 SignatureRequired,
-        #[error(
-            "the command was signed at {}, but the cluster time is {}; correct the clock that is wrong",
-            .0.utc(), .1.utc()
-        )]
-        2 ClockSkew(Timestamp, Timestamp),
-        #[error("{0}")]
-        3 Verification(String),
-        #[error("the signer's certificate was revoked ({0})")]
-        4 Revoked(String),
     }
 
     /// The way in which a command contradicts an earlier one.
@@ -286,8 +260,6 @@ haltgate_decision::stored! {
         30 NotConsoleLink,
         #[error("an identity must have the form org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX")]
         31 IdentityFormat,
-        #[error("{0}")]
-        32 TrustStore(String),
         #[error("cannot register the signing key: {0}")]
         33 SigningKey(String),
         #[error("invalid signatures for the audit log: {0}")]
@@ -296,8 +268,6 @@ haltgate_decision::stored! {
         35 ChainId(String),
         #[error("node {from} cannot register a signing key for node {owner}")]
         36 ForeignSigningKey { 0 from: String, 1 owner: String },
-        #[error("the command-signing CAs can only be set on the leader; send the request directly to the leader node")]
-        37 ForwardedTrustStore,
         #[error("node {from} cannot change the audit retention of node {owner}")]
         90 ForeignRetention { 0 from: String, 1 owner: String },
         #[error("audit entry {0} cannot be pruned, because it is not sealed")]
@@ -415,8 +385,6 @@ haltgate_decision::stored! {
         3 TooManySessions(ScopeId, u32, String),
         #[error("cannot open a session with another guard: the sessions of one agent can use at most {0} different guards at once; end some sessions")]
         4 TooManyGuards(usize),
-        #[error("too many proxies have `shadow_outage_timeout` set; `haltgate status` lists them")]
-        210 TooManyProxyLeases,
         #[error("the session has ended")]
         5 SessionEnded,
         #[error("the session's circuit breaker is not tripped")]

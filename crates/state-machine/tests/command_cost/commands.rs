@@ -57,8 +57,6 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         | Command::EndConsole(_)
         | Command::ViewArguments(_)
         | Command::RecordAuthFailure(_) => return None,
-        // The first uses one bounded row, and the second the balances of a model call.
-        Command::RenewProxyLease(_) | Command::ChargeOutageUsage(_) => return None,
         // Only nodes and cluster-wide users send these.
         Command::Init(_)
         | Command::RegisterKey(_)
@@ -67,7 +65,6 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         | Command::RecordMembership(_)
         | Command::ActivateVersion(_)
         | Command::AdvanceChannelCursor(_)
-        | Command::SetAuthorities(_)
         | Command::SetPriceTable(_)
         | Command::SetIssuer(_)
         | Command::RecordRetention(_) => return None,

@@ -58,7 +58,6 @@ impl World {
             version,
             commands,
             authenticated_by_node,
-            clock: None,
         };
         let mut overlay = Overlay::over(&self.rows);
         let applied = apply(&mut overlay, context, &batch)?;
@@ -83,7 +82,6 @@ pub(crate) fn root() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -97,7 +95,6 @@ pub(crate) fn init() -> Command {
         by: root(),
         default_guard: Guard::default(),
         allow_unbudgeted_organizations: false,
-        authorities: None,
     })
 }
 

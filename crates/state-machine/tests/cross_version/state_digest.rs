@@ -26,7 +26,6 @@ fn state_digest_is_independent_of_batch_grouping() {
                     version: OLDEST,
                     commands: vec![membership_change(change), register_key(index)],
                     authenticated_by_node: Vec::new(),
-                    clock: None,
                 };
                 apply(&mut overlay, Position { term: 1, index }, &batch).unwrap();
             }

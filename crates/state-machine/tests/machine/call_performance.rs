@@ -9,7 +9,8 @@ use haltgate_decision::{
     AgentId, BudgetFacts, Digest, Facts, NanoUsd, OrganizationId, SessionId, Timestamp, ToolName, Verdict,
     decide,
 };
-use haltgate_state_machine::command::{AgentPattern, Init, PreExec, Principal, Register};
+use haltgate_state_machine::command::{Init, PreExec, Principal, Register};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::row::{Fault, Key, Row, Rows, bytes};
 use haltgate_state_machine::{Batch, Change, Command, Guard, Overlay, Position, Reply, VERSION, apply};
 
@@ -48,7 +49,6 @@ impl CountingRows {
             seed: u128::from(self.index).to_be_bytes(),
             version: VERSION,
             authenticated_by_node: Vec::new(),
-            clock: None,
             commands,
         };
         (at, batch)
@@ -98,7 +98,6 @@ impl CountingRows {
             guard: None,
             session_key: None,
             shared_session: false,
-            renew_daily: false,
             limits: None,
             software: None,
             attribution: None,
@@ -120,7 +119,6 @@ fn bot() -> Principal {
         organization: Some(OrganizationId::parse("acme").unwrap()),
         agents: vec![AgentPattern::Exact(AgentId::parse("bot").unwrap())],
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -134,7 +132,6 @@ fn root() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -165,7 +162,6 @@ fn funded_cluster() -> CountingRows {
             ..Guard::default()
         },
         allow_unbudgeted_organizations: false,
-        authorities: None,
     })]);
     rows.apply(vec![set_budget("org/acme/budget/total", "1", "total")]);
     rows

@@ -16,7 +16,6 @@ pub fn batch(index: usize, now: u64, commands: Vec<Command>) -> Batch {
         seed: u128::try_from(index).unwrap().to_be_bytes(),
         version: VERSION,
         authenticated_by_node: Vec::new(),
-        clock: None,
         commands,
     }
 }

@@ -44,7 +44,6 @@ pub fn principal(organization: Option<&str>) -> Principal {
         organization: organization.map(org),
         agents: Vec::new(),
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,

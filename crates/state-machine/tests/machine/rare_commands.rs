@@ -65,7 +65,6 @@ pub fn rare_command(number: u32) -> Command {
             secret,
             revocation_keys: Vec::new(),
             until: None,
-            key: Some([7; 32].into()),
         }),
         4 => Command::TouchConsoleSession(TouchConsoleSession { id }),
         5 => Command::EndConsole(EndConsole {
@@ -105,7 +104,6 @@ pub fn rare_command(number: u32) -> Command {
                         signing_secret: Some(Secret::new("secret")),
                     }),
                     events: [ChannelEvent::Halts].into(),
-                    salt: Secret::new("salt"),
                 },
             },
             justification: text,

@@ -23,7 +23,6 @@ pub fn restore(rows: &mut BTreeMap<Key, Row>, now: Timestamp, seed: u8) -> Resul
         now,
         backup: Digest::new([0; 32]),
         revocations: Vec::new(),
-        authorities: None,
     };
     let (mut chain, mut next) = (Vec::new(), Some(Restore::FIRST));
     while let Some(from) = next {

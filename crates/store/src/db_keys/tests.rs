@@ -316,9 +316,7 @@ fn encoding_is_stable() {
             "167000006b0000",
         ),
         (Key::Channel("c".to_owned()), "17630000"),
-        (Key::Authorities, "18"),
         (Key::PriceFile, "b4"),
-        (Key::ProxyLeases, "d2"),
     ];
     for (key, hex) in rows {
         let bytes: String = encode(&key).iter().map(|byte| format!("{byte:02x}")).collect();

@@ -54,7 +54,6 @@ fn restore(backup: &Backup, into: &Path) -> Result<(), StoreError> {
         now: Timestamp::ZERO,
         backup: backup.digest(),
         revocations: Vec::new(),
-        authorities: None,
     };
     RestoreTarget::begin(into)?.finish(backup, &command, member("b"), |_, _| {})
 }

@@ -137,7 +137,6 @@ impl Load {
             seed: u128::from(self.index).to_be_bytes(),
             version: VERSION,
             authenticated_by_node: Vec::new(),
-            clock: None,
             commands,
         };
         let entry = Entry {

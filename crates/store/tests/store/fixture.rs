@@ -11,9 +11,8 @@ use std::sync::LazyLock;
 use haltgate_decision::{
     AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp, ToolName,
 };
-use haltgate_state_machine::command::{
-    AgentPattern, Engage, Init, Params, PostExec, PreExec, Principal, Register, Release, Request,
-};
+use haltgate_state_machine::command::{Engage, Init, Params, PostExec, PreExec, Principal, Register, Release, Request};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::row::HaltMode;
 use haltgate_state_machine::{Batch, Command, Guard, Overlay, Position, Reply, Scope};
 use haltgate_store::{Entry, LogId, Member, Membership, MemoryNode, Options, Payload, StateHash, Store};
@@ -112,7 +111,6 @@ fn batch(index: u64) -> Batch {
         seed,
         version: haltgate_state_machine::VERSION,
         authenticated_by_node: Vec::new(),
-        clock: None,
         commands,
     }
 }
@@ -151,7 +149,6 @@ pub fn register_agents(index: u64, agents: std::ops::Range<u64>) -> Entry {
                     guard: None,
                     session_key: None,
                     shared_session: false,
-                    renew_daily: false,
                     limits: None,
                     software: None,
                     attribution: None,
@@ -167,7 +164,6 @@ fn sidecar_identity() -> Principal {
         organization: Some(organization()),
         agents: vec![AgentPattern::Prefix(String::new())],
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -231,7 +227,6 @@ fn init() -> Command {
             ..Guard::default()
         },
         allow_unbudgeted_organizations: true,
-        authorities: None,
     })
 }
 
@@ -251,7 +246,6 @@ fn register(number: u64) -> Command {
         guard: None,
         session_key: None,
         shared_session: false,
-        renew_daily: false,
         limits: None,
         software: None,
         attribution: None,
@@ -342,7 +336,6 @@ fn operator_identity() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -356,7 +349,6 @@ fn agent_identity() -> Principal {
         organization: Some(organization()),
         agents: vec![AgentPattern::Exact(agent())],
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,

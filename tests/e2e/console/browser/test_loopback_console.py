@@ -21,9 +21,6 @@ pytestmark = pytest.mark.suite("console")
 def cluster() -> Iterator[Cluster]:
     """Provides a cluster whose own console address is unreachable, as it is in Kubernetes."""
     with Cluster('[console]\nurl = "https://haltgate-0.haltgate.svc:8443"\n') as cluster:
-        cluster.cli(
-            "access", "command-signing", "set", "--require-signed-commands=true", "--reason=test"
-        )
         yield cluster
 
 

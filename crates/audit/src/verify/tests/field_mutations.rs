@@ -98,8 +98,5 @@ pub(crate) const MUTATIONS: &[(&str, Signed, Mutation)] = &[
         entry.attribution = Some("team=x".to_owned())
     }),
     ("credential_id", Signed::No, |entry| entry.credential_id.push('x')),
-    ("signed_command", Signed::No, |entry| {
-        entry.signed_command.get_or_insert_default().push('x')
-    }),
     ("facts", Signed::No, |entry| entry.facts = Some(vec![1].into())),
 ];

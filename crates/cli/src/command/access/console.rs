@@ -1,15 +1,16 @@
 //! `haltgate console`: opens the web console, creates sign-in links, and signs users out.
 
 use haltgate_client::remote::Remote;
-use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole, launch_browser};
+use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole};
+use haltgate_connection::launch_browser;
 use haltgate_local_node::requests::open_console;
 use haltgate_terminal::output::{self, outln};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use crate::args::{Console, ConsoleCommand, Output, RemoteArgs};
 use crate::connection::no_certificate;
-use crate::error::CliError;
 
 pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
     match (console.command, console.remote) {
@@ -45,13 +46,6 @@ async fn create_link(args: &RemoteArgs, open_browser: bool, output: Output) -> R
     let link = open_console(&args.connect_as_approver()?).await?;
     if open_browser && output::is_interactive() && link.url.starts_with("https://") {
         launch_browser(&link.url);
-    }
-    // The request is a signed command that lets the console session act for the user.
-    if link.signing_unavailable && args.login.is_none() {
-        output::warning(
-            "the cluster did not accept your signature, so this console session can only view data and stop agents",
-        );
-        output::hint("check this machine's clock and the output of `haltgate access command-signing show`");
     }
     let expires_at = output::utc(link.expires_at_ns);
     let value = json!({ "url": link.url, "expires_at": expires_at });

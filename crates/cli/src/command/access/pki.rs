@@ -4,16 +4,17 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use haltgate_audit::signed_command::revocation_keys;
-use haltgate_local_node::pki::{CA_FILE_NAME, CertificateAuthority, CertificateSpec};
+use haltgate_server::identity::revocation_key::revocation_keys;
+use haltgate_connection::pki::{CA_FILE_NAME, CertificateAuthority, CertificateSpec};
 use serde_json::json;
 use time::Duration;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
+use haltgate_terminal::CliError;
 
 use crate::args::{Output, Pki};
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 
 pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
     match command {
@@ -29,10 +30,7 @@ pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
                 let hint = format!("use a file name without a directory, other than {CA_FILE_NAME:?}");
                 return Err(CliError::usage(format!("invalid --name {:?}", issue.name)).with_hint(hint));
             }
-            let lifetime = match issue.ttl {
-                Some(ttl) => Duration::try_from(ttl).map_err(|_| CliError::usage("--ttl is too long"))?,
-                None => Duration::days(i64::from(issue.days)),
-            };
+            let lifetime = Duration::try_from(issue.ttl).map_err(|_| CliError::usage("--ttl is too long"))?;
             let spec = CertificateSpec {
                 identity: &issue.identity,
                 agents: &issue.agent,
@@ -82,7 +80,7 @@ fn inspect(path: &Path, output: Output) -> Result<(), CliError> {
         .filter(|pem| pem.label == "CERTIFICATE");
     let chain: Vec<_> = chain.skip(1).map(|pem| pem.contents).collect();
     // The limit on chain length does not apply to a bundle of CA certificates.
-    match haltgate_wire::cert_chain_limit::check(&chain) {
+    match haltgate_protocol::cert_chain_limit::check(&chain) {
         Err(error) if !cert.is_ca() => Err(CliError::failure(format!("{}: {error}", path.display()))),
         _ => Ok(()),
     }
@@ -116,8 +114,7 @@ mod tests {
                 agent: Vec::new(),
                 host: Vec::new(),
                 name: name.to_owned(),
-                days: 1,
-                ttl: None,
+                ttl: std::time::Duration::from_hours(24),
                 force,
             };
             run(Pki::Issue(issue), Output::Json)

@@ -6,20 +6,20 @@
 
 use haltgate_audit::Kind;
 use haltgate_audit::facts::DecisionInputs;
-use haltgate_audit::signed_command::{Proof, revocation_keys};
 use haltgate_audit::verdict_replay::recompute_verdict;
 use haltgate_audit_tools::explain;
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{Rule, hex};
 use haltgate_state_machine::Guard;
 use haltgate_terminal::output::{self, Style};
-use haltgate_wire::guard_config::{file, guard_config};
+use haltgate_protocol::guard_config::file;
+use haltgate_conversions::guard_config::guard_config;
 use serde_json::{Value, json};
+use haltgate_terminal::CliError;
 
 use crate::args::{Explain, Output};
-use crate::error::CliError;
 
-const FIELDS: &str = "verdict sequence kind time actor signed organization agent session tool reason rule \
+const FIELDS: &str = "verdict sequence kind time actor organization agent session tool reason rule \
      explanation approval approved_by findings matched_rules all_reasons detail policy_digest";
 
 /// Prints the entry. Fails afterward if its facts produce a different verdict than it records.
@@ -52,7 +52,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let facts = Value::from_iter(facts.into_iter().filter(|(name, _)| name != "rules"));
     let metadata = DecisionInputs::from_entry(&entry).unwrap_or_default().metadata;
     let is_relevant = |signal: &haltgate_decision::Signal| {
-        haltgate_wire::agent::labels::is_relevant(*signal, &entry.reason)
+        haltgate_protocol::agent::labels::is_relevant(*signal, &entry.reason)
     };
     let findings = Findings {
         signals: metadata.signals.iter().filter(is_relevant).collect(),
@@ -67,20 +67,6 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         }
         _ => decision.reason.explanation(),
     });
-    // The signature is only displayed here. `audit verify` verifies it.
-    let proof = entry.signed_command.as_deref().and_then(Proof::parse);
-    let signed = proof.and_then(|proof| {
-        // A command from the CLI has one signed statement. A command from the console has several:
-        // the user's sign-in comes first, and the command itself comes last.
-        let method = match proof.signed.len() {
-            0 | 1 => "signed with",
-            _ => "signed in the console for",
-        };
-        // The first revocation key identifies the user's certificate as `serial/HEX`.
-        let serial = revocation_keys(proof.certificates.first()?).into_iter().next()?;
-        let verb = &proof.signed.last()?.0.command.kind;
-        Some(format!("{verb} command, {method} certificate {serial}"))
-    });
     let detail = if output == Output::Json {
         json!(entry.detail)
     } else {
@@ -92,7 +78,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         "session": entry.session_id, "tool": entry.tool_name, "verdict": entry.verdict.map(|verdict| verdict.as_str()),
         "reason": entry.reason, "all_reasons": entry.all_reasons, "detail": detail,
         "rule": decision.map(|decision| format!("{:?}", decision.rule)), "explanation": explanation,
-        "signed": signed, "approval": entry.approval_id, "approved_by": approved_by,
+        "approval": entry.approval_id, "approved_by": approved_by,
         "findings": findings.to_string(), "matched_rules": rules,
         "policy_digest": hex(&entry.policy_digest), "facts": facts, "guard": guard,
     });

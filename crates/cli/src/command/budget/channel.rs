@@ -1,17 +1,16 @@
 //! `haltgate budget channel`: manages the notification channels that the cluster stores.
 
-use haltgate_client::{attempt_token, request_id};
+use haltgate_client::request_id;
 use haltgate_decision::BudgetName;
 use haltgate_state_machine::row::channel::ChannelId;
-use haltgate_terminal::{input_file, output};
-use haltgate_wire::admin::channel::parse_id;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{input_file, output, CliError};
+use haltgate_conversions::admin::channel::parse_id;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
 use super::names;
 use crate::args::{ChannelChange, ChannelCommand, NamedChannel, Output, SetChannel};
 use crate::command::context::program;
-use crate::error::CliError;
 
 pub async fn run(command: ChannelCommand, output: Output) -> Result<(), CliError> {
     match command {
@@ -65,7 +64,6 @@ async fn set(args: SetChannel, output: Output) -> Result<(), CliError> {
             None => String::new(),
         },
         events: args.events,
-        salt: attempt_token(),
         justification: reason.unwrap_or_default(),
         dry_run: false,
     };

@@ -4,20 +4,19 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, stream};
-use haltgate_apply::Bundle;
-use haltgate_apply::plan::{Plan, Step};
+use haltgate_planner::Bundle;
+use haltgate_planner::plan::{Plan, Step};
 use haltgate_client::remote::Remote;
 use haltgate_client::{error_detail, request_id};
 use haltgate_state_machine::row::halt::SUSPENSION_INCIDENT;
-use haltgate_terminal::{ExitStatus, output};
-use haltgate_wire::admin::stored_guard;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::rpc::Unary;
+use haltgate_terminal::{ExitStatus, output, CliError};
+use haltgate_conversions::admin::stored_guard;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::rpc::Unary;
 use tonic::Code;
 
 use crate::command::access::issuer::check_confirmed;
 use crate::command::guard::preview::print_lint_warnings;
-use crate::error::CliError;
 
 /// The number of commands in flight. It lets commands share disk writes without filling a node's
 /// queue.
@@ -127,10 +126,8 @@ async fn run_step(remote: &Remote, step: &Step, justification: String) -> Result
             (send(remote, &request).await.map(drop), format!("delete {id}"))
         }
         Step::SetChannel(id, request) => {
-            let salt = haltgate_client::attempt_token();
             let request = admin::ChannelsSetRequest {
                 request_id,
-                salt,
                 justification,
                 ..*request.clone()
             };

@@ -10,11 +10,13 @@ use haltgate_state_machine::command::{BalanceSelector, BudgetAction, ChangeBudge
 use haltgate_state_machine::refusal::NotFoundError;
 use haltgate_state_machine::reply::CommitPosition;
 use haltgate_state_machine::row::{BudgetTarget, Fault, Read as _, SharedBudget};
-use haltgate_state_machine::{Refusal, ScopeId, query};
+use haltgate_state_machine::{ScopeId, query};
 use haltgate_store::StateView;
-use haltgate_wire::admin::budget as wire;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_conversions::admin::budget as wire;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::{RpcError, ValidationError};
+use haltgate_conversions::refusal_error;
+use haltgate_protocol::admin::budget::unmatched_warning;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac;
@@ -35,7 +37,7 @@ pub async fn set(
         let message = budget_message(view, &budget, position.time)?;
         let warnings = match sets_filter || budget.created_at == position.time {
             true => warnings::after_change(view, &ctx.principal(), &budget, position.time)?,
-            false => Vec::from_iter(wire::unmatched_warning(&message)),
+            false => Vec::from_iter(unmatched_warning(&message)),
         };
         Ok((Some(message), warnings))
     })?;
@@ -120,7 +122,7 @@ async fn change_balance(
 }
 
 /// Refuses a model that the price table lists under another name, because no call would use its
-/// balance. The node cannot correct the name, because the user may have signed the command.
+/// balance.
 fn check_model_name(
     state: &ServerState,
     change: &ChangeBudget,
@@ -183,7 +185,7 @@ pub async fn get(
         }))
     };
     let (response, _) = state.cluster.read_at(ctx, read).await?;
-    Ok(response.ok_or(Refusal::from(NotFoundError::Budget(id)))?)
+    response.ok_or_else(|| refusal_error(NotFoundError::Budget(id).into()))
 }
 
 /// Returns the balance of a scope. Another organization's session looks like a missing one.
@@ -199,7 +201,7 @@ async fn get_scope(
             query::scope_balance(view, &ctx.principal(), &scope)
         })
         .await?;
-    let balance = balance.ok_or(Refusal::from(NotFoundError::Balance(scope)))?;
+    let balance = balance.ok_or_else(|| refusal_error(NotFoundError::Balance(scope).into()))?;
     Ok(proto::BudgetsGetResponse {
         balances: vec![wire::balance(&balance)],
         log_index,
@@ -262,7 +264,7 @@ pub async fn list_overrides(
         }))
     };
     let (response, _) = state.cluster.read_at(ctx, read).await?;
-    Ok(response.ok_or(Refusal::from(NotFoundError::Budget(id)))?)
+    response.ok_or_else(|| refusal_error(NotFoundError::Budget(id).into()))
 }
 
 fn check_access(

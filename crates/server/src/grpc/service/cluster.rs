@@ -13,16 +13,17 @@ use haltgate_pipeline::prices::PriceTable;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::Read as _;
 use haltgate_store::Member;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::{Code, RpcError, ValidationError, admin};
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::{Code, RpcError, ValidationError};
+use haltgate_conversions::{admin, refusal_error};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use haltgate_state_machine::Refusal;
+use haltgate_decision::identity::Identity;
 
 use crate::auth::admission::RequestContext;
-use crate::auth::command_signing_cas;
 use crate::config::{Config, ConfigError};
 use crate::grpc::service::{ResponseStream, Sender};
-use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::state::ServerState;
 use crate::state::cluster_access::{ClusterAccess, node_id};
@@ -48,7 +49,7 @@ pub async fn init(
     }
     let members = requested_members(state, &message)?;
     // The request ID is only validated, here and in the handlers below.
-    haltgate_wire::request_id(&message.request_id)?;
+    haltgate_conversions::request_id(&message.request_id)?;
     // The audit chain, which is the state of the audit log, exists once the cluster is created.
     let exists = state.cluster.read_local(|view| view.chain())?.is_some();
     if exists {
@@ -177,7 +178,7 @@ pub async fn add_learner(
     let raft_id = member.raft_id;
     let member = parse_member(&member).map_err(|error| error.nested_in("member"))?;
     check_raft_id(raft_id).map_err(|error| error.nested_in("member"))?;
-    haltgate_wire::request_id(&message.request_id)?;
+    haltgate_conversions::request_id(&message.request_id)?;
     require_leader(&state.node)?;
     let (principal, membership) = (ctx.principal(), state.node.membership());
     let added = Box::pin(membership.add_learner(&principal, raft_id, member));
@@ -192,7 +193,7 @@ pub async fn promote(
 ) -> Result<proto::ClusterPromoteResponse, RpcError> {
     let raft_id = message.raft_id;
     check_raft_id(raft_id)?;
-    haltgate_wire::request_id(&message.request_id)?;
+    haltgate_conversions::request_id(&message.request_id)?;
     require_leader(&state.node)?;
     require_member(&state.node, raft_id)?;
     let (principal, membership) = (ctx.principal(), state.node.membership());
@@ -209,7 +210,7 @@ pub async fn remove(
     let raft_id = message.raft_id;
     check_raft_id(raft_id)?;
     admin::justification(&message.justification)?;
-    haltgate_wire::request_id(&message.request_id)?;
+    haltgate_conversions::request_id(&message.request_id)?;
     require_leader(&state.node)?;
     require_member(&state.node, raft_id)?;
     let force = if message.force { Force::Yes } else { Force::No };
@@ -224,7 +225,7 @@ pub async fn transfer_leader(
     ctx: &RequestContext,
     message: proto::ClusterTransferLeaderRequest,
 ) -> Result<proto::ClusterTransferLeaderResponse, RpcError> {
-    haltgate_wire::request_id(&message.request_id)?;
+    haltgate_conversions::request_id(&message.request_id)?;
     require_leader(&state.node)?;
     let target = Some(message.to_raft_id).filter(|raft_id| *raft_id != 0);
     let transferred = state.node.transfer_leader(target, ctx.time_left()).await;
@@ -239,7 +240,7 @@ pub async fn activate_version(
     ctx: &RequestContext,
     message: proto::ClusterActivateVersionRequest,
 ) -> Result<proto::ClusterActivateVersionResponse, RpcError> {
-    haltgate_wire::request_id(&message.request_id)?;
+    haltgate_conversions::request_id(&message.request_id)?;
     let requested = Some(message.version).filter(|version| *version != 0);
     let membership = state.node.membership();
     let activated = membership.activate_version(&ctx.principal(), requested).await;
@@ -288,7 +289,7 @@ pub async fn snapshot(
     ctx: &RequestContext,
     message: proto::ClusterSnapshotRequest,
 ) -> Result<proto::ClusterSnapshotResponse, RpcError> {
-    haltgate_wire::request_id(&message.request_id)?;
+    haltgate_conversions::request_id(&message.request_id)?;
     let applied = state.node.progress().applied_index;
     let started = state.node.snapshots().build().await;
     started.map_err(|error| state.cluster.unavailable(&error))?;
@@ -315,7 +316,7 @@ pub async fn backup(
         true => state.cluster.read_local(|view| view.chain())?,
         false => state.cluster.read(ctx, |view| view.chain()).await?,
     };
-    chain.ok_or(haltgate_state_machine::Refusal::NotInitialized)?;
+    chain.ok_or_else(|| refusal_error(Refusal::NotInitialized))?;
     tracing::info!(by = ctx.principal().name, message.local, "starting a backup");
     let (state, caller) = (Arc::clone(state), Arc::clone(&ctx.caller));
     let (sender, receiver) = mpsc::channel(1);
@@ -380,9 +381,9 @@ pub async fn list_members(node: &Node) -> Vec<proto::Member> {
     members
 }
 
-/// Fails on a follower. Only the leader may change the members and the command-signing CAs. The
-/// error tells the client to send the request to the leader.
-pub fn require_leader(node: &Node) -> Result<(), RpcError> {
+/// Fails on a follower, because only the leader may change the members. The error tells the client
+/// to send the request to the leader.
+fn require_leader(node: &Node) -> Result<(), RpcError> {
     if node.status().is_leader() {
         return Ok(());
     }
@@ -416,7 +417,6 @@ pub fn bootstrap_config(
 ) -> Result<BootstrapConfig, ConfigError> {
     Ok(BootstrapConfig {
         default_guard: config.default_guard()?,
-        authorities: Some(command_signing_cas::initial(config)?),
         by,
         members,
         allow_unbudgeted_organizations: config.cluster.allow_unbudgeted_organizations,

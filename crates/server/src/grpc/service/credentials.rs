@@ -5,18 +5,16 @@
 
 use std::sync::Arc;
 
-use haltgate_audit::signed_command::{CommandKind, TrustStore, browser_key};
+use haltgate_state_machine::command::{Principal, EndConsole, OpenConsole};
 use haltgate_decision::{CredentialId, Timestamp};
-use haltgate_state_machine::command::{EndConsole, OpenConsole};
 use haltgate_state_machine::query;
-use haltgate_state_machine::row::{Credential, Read as _};
-use haltgate_wire::admin;
-use haltgate_wire::pagination::organization_page;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_conversions::admin;
+use haltgate_conversions::pagination::organization_page;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::{Code, RpcError, ValidationError};
+use haltgate_decision::identity::Identity;
 
 use crate::auth::admission::RequestContext;
-use crate::identity::Identity;
 use crate::identity::bearer_credential::{ApiKey, ConsoleToken};
 use crate::identity::caller::PresentedCredential;
 use crate::state::ServerState;
@@ -31,12 +29,12 @@ pub async fn issue(
         .map_err(|error| ValidationError::new("identity", error.to_string()))?;
     let key = ApiKey::generate();
     let stored = (key.id.clone(), key.digest());
-    let command = admin::issue_credential(&message, ctx.principal(), holder.principal(), stored)?;
+    let command = admin::issue_credential(&message, ctx.principal(), Principal::from(&holder), stored)?;
     let issued = state.propose(ctx, command).await?;
     Ok(proto::CredentialsIssueResponse {
         key_id: key.id.as_str().to_owned(),
         key: reveal(&key, &issued.id)?,
-        expires_at_ns: haltgate_wire::agent::nanoseconds(issued.expires_at),
+        expires_at_ns: haltgate_protocol::agent::nanoseconds(issued.expires_at),
         log_index: issued.position.log_index,
     })
 }
@@ -81,12 +79,11 @@ pub async fn revoke(
     Ok(proto::CredentialsRevokeResponse { log_index })
 }
 
-/// Creates a sign-in link for the caller. The client may supply the link's secret, and otherwise
-/// the node generates one.
+/// Creates a sign-in link for the caller, or exchanges the caller's link for a session.
 pub async fn open_console(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
-    message: proto::CredentialsOpenConsoleRequest,
+    _: proto::CredentialsOpenConsoleRequest,
 ) -> Result<proto::CredentialsOpenConsoleResponse, RpcError> {
     let url = state.config.console_url().ok_or_else(|| {
         let reason =
@@ -104,40 +101,21 @@ pub async fn open_console(
         | PresentedCredential::Delegation(..)
         | PresentedCredential::Console(..) => None,
     };
-    let token = match message.secret.as_str() {
-        "" => ConsoleToken::generate(),
-        secret => ConsoleToken::parse(secret)
-            .ok_or_else(|| ValidationError::new("secret", "must consist of 43 letters and digits"))?,
-    };
+    let token = ConsoleToken::generate();
     let command = OpenConsole {
         by: ctx.principal(),
         id: token.id().clone(),
         secret: token.digest(),
-        key: Some(browser_key(token.secret()).public().into()),
         revocation_keys: ctx.caller.revocation_keys.clone(),
         until: until.map(|seconds| Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000))),
     };
     let opened = state.propose(ctx, command).await?;
     // Wait so that the link works on this node immediately.
     state.cluster.wait_applied(ctx, opened.position.log_index).await;
-    // The browser can sign admin commands only if the user signed this request, in which case the
-    // credential contains a proof. Tell the client if the proof is missing although this user must
-    // sign commands. Releasing a halt stands for all commands that need a signature.
-    let signing_unavailable = state.cluster.read_local(|view| {
-        let proof = view
-            .get::<Credential>(token.id())?
-            .and_then(|opened| opened.console?.proof);
-        let must_sign = |trust_store: TrustStore| {
-            trust_store.requires_signature(CommandKind::Release, &ctx.identity.to_string())
-        };
-        // The key `()` selects the cluster's only `TrustStore` row.
-        Ok(proof.is_none() && !ctx.identity.is_member() && view.get(&())?.is_some_and(must_sign))
-    })?;
     Ok(proto::CredentialsOpenConsoleResponse {
-        signing_unavailable,
         url: format!("{url}{}?link={}", haltgate_console::SIGN_IN_PATH, token.secret()),
         secret: token.secret().to_owned(),
-        expires_at_ns: haltgate_wire::agent::nanoseconds(opened.expires_at),
+        expires_at_ns: haltgate_protocol::agent::nanoseconds(opened.expires_at),
         log_index: opened.position.log_index,
     })
 }
@@ -150,7 +128,7 @@ pub async fn leave_console(
 ) -> Result<proto::CredentialsLeaveConsoleResponse, RpcError> {
     let command = EndConsole {
         by: ctx.principal(),
-        user: ctx.identity.principal(),
+        user: Principal::from(&ctx.identity),
         only: ctx.principal().credential,
         reason: "signed out".to_owned(),
     };
@@ -171,7 +149,7 @@ pub async fn end_console(
 ) -> Result<proto::CredentialsEndConsoleResponse, RpcError> {
     let user = Identity::parse_user(&message.identity)
         .map_err(|error| ValidationError::new("identity", error.to_string()))?;
-    let command = admin::end_console(&message, ctx.principal(), user.principal())?;
+    let command = admin::end_console(&message, ctx.principal(), Principal::from(&user))?;
     let position = state.propose(ctx, command).await?;
     Ok(proto::CredentialsEndConsoleResponse {
         log_index: position.log_index,

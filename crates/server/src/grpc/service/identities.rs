@@ -1,29 +1,26 @@
-//! The `Identities` service, which revokes and reinstates identities and manages the
-//! command-signing CAs.
+//! The `Identities` service, which revokes and reinstates identities.
 //!
 //! A revocation names its target with a revocation key, which is an identity path, a certificate
 //! serial number or a public key hash. Like a [halt](haltgate_state_machine::row::Halt), each
 //! revocation increments the cluster's halt epoch counter.
 //!
 //! Responses report the halt epoch that each node has applied, which shows whether a revocation has
-//! reached it. The command-signing CAs, which the API calls authorities, determine whose signatures
-//! on admin commands are accepted.
+//! reached it.
 
 use std::sync::Arc;
 
-use haltgate_audit::signed_command::TrustStore;
 use haltgate_state_machine::command::SetRevocation;
 use haltgate_state_machine::query;
 use haltgate_state_machine::reply::CommitPosition;
 use haltgate_state_machine::row::Read as _;
 use haltgate_store::StateView;
-use haltgate_wire::admin::{self, signed_command};
-use haltgate_wire::pagination::page;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::{Code, RpcError};
+use haltgate_conversions::admin;
+use haltgate_conversions::pagination::page;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
-use crate::grpc::service::cluster::{list_members, require_leader};
+use crate::grpc::service::cluster::list_members;
 use crate::grpc::service::halts::confirm;
 use crate::identity::revocation_key::parse_revocation;
 use crate::state::ServerState;
@@ -155,38 +152,4 @@ pub async fn list(
         next_page_token: listed.next.unwrap_or_default(),
         log_index,
     })
-}
-
-pub async fn get_authorities(
-    state: &Arc<ServerState>,
-    ctx: &RequestContext,
-    _: proto::IdentitiesGetAuthoritiesRequest,
-) -> Result<proto::IdentitiesGetAuthoritiesResponse, RpcError> {
-    let (found, log_index) = state
-        .cluster
-        .read_at(ctx, |view, _| view.get::<TrustStore>(&()))
-        .await?;
-    // Tenants must not see the user names of other organizations.
-    let organization = ctx.identity.organization();
-    let prefix = organization.map_or(String::new(), |organization| format!("org/{organization}/"));
-    let visible = found.map(|mut found| {
-        found.signing_exempt.retain(|name| name.starts_with(&prefix));
-        signed_command::authorities(found)
-    });
-    Ok(proto::IdentitiesGetAuthoritiesResponse {
-        cluster_id: state.node.cluster_id(),
-        authorities: visible,
-        log_index,
-    })
-}
-
-pub async fn set_authorities(
-    state: &Arc<ServerState>,
-    ctx: &RequestContext,
-    message: proto::IdentitiesSetAuthoritiesRequest,
-) -> Result<proto::IdentitiesSetAuthoritiesResponse, RpcError> {
-    let set = signed_command::set_authorities(&message, ctx.principal())?;
-    require_leader(&state.node)?;
-    let log_index = state.propose(ctx, set).await?.log_index;
-    Ok(proto::IdentitiesSetAuthoritiesResponse { log_index })
 }

@@ -13,12 +13,13 @@ use haltgate_audit::entry::delegation_reason;
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::tool_catalog::LEVEL_MAX;
 use haltgate_decision::{CredentialId, Digest, NanoUsd, Reason, SessionId, Timestamp, ToolName};
+use haltgate_decision::identity::AgentPattern;
 
 use super::{check_capacity, new_session_id};
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::budget::BalanceView;
 use crate::budget::session_balances::scope_balance;
-use crate::command::{AgentPattern, Delegate, Principal};
+use crate::command::{Delegate, Principal};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::delegation::{DEFAULT_DELEGATION_TTL, Delegation, TREE_SESSIONS_MAX, credential_id};
@@ -284,7 +285,6 @@ fn issue_credential(
         holder: Principal {
             agents: vec![AgentPattern::Delegated(child.clone())],
             credential: api_key,
-            signature: None,
             ..by.clone()
         },
         secret,

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, Reason, SessionId, ToolName};
-use haltgate_state_machine::command::{
-    AgentPattern, ControlSession, Init, PostExec, PreExec, Principal, Register, Request, SessionAction,
-};
+use haltgate_state_machine::command::{ControlSession, Init, PostExec, PreExec, Principal, Register, Request, SessionAction};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::row::{Key, Row};
 use haltgate_state_machine::{Command, Guard, Refusal, Reply};
 
@@ -38,7 +37,6 @@ impl World {
             by: root(),
             default_guard: guard,
             allow_unbudgeted_organizations: true,
-            authorities: None,
         }));
         let registered = world.apply(register());
         let Reply::Registered(registered) = registered else {
@@ -127,7 +125,6 @@ pub fn register() -> Command {
         guard: None,
         session_key: None,
         shared_session: false,
-        renew_daily: false,
         limits: None,
         software: None,
         attribution: None,
@@ -140,7 +137,6 @@ pub fn root() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,
@@ -154,7 +150,6 @@ fn bot() -> Principal {
         organization: Some(acme()),
         agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],
         credential: None,
-        signature: None,
         certificate_keys: None,
         proxy: None,
         attribution: None,

@@ -103,7 +103,6 @@ fn revocation_does_not_read_the_pending_actions_of_other_users() {
                 secret: Digest::sha256(&[]),
                 revocation_keys: Vec::new(),
                 until: None,
-                key: Some([7; 32].into()),
             }));
             assert!(matches!(reply, Reply::Issued(_)), "{reply:?}");
         }

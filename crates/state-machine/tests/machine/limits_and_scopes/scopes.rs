@@ -1,7 +1,8 @@
 //! Tests the syntax of scope names, and which organizations and agents a principal may act for.
 
 use haltgate_decision::{AgentId, OrganizationId};
-use haltgate_state_machine::command::{AgentPattern, Principal};
+use haltgate_state_machine::command::Principal;
+use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::{GuardScope, Scope, ScopeId};
 
 #[test]
@@ -29,7 +30,6 @@ fn principal_acts_only_as_listed_agents_of_its_organization() {
             organization: principal_org.map(|principal_org| OrganizationId::parse(principal_org).unwrap()),
             agents,
             credential: None,
-            signature: None,
             certificate_keys: None,
             proxy: None,
             attribution: None,

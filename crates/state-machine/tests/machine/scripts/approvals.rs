@@ -79,7 +79,6 @@ impl Script {
                 organization: Some(OrganizationId::parse(organization.unwrap_or("acme"))?),
                 agents: Vec::new(),
                 credential: None,
-                signature: None,
                 certificate_keys: args.take_key("certificate").map(|key| vec![key.to_owned()]),
                 proxy: None,
                 attribution: None,
@@ -142,7 +141,6 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
             organization: Some(OrganizationId::parse(organization)?),
             agents: Vec::new(),
             credential: None,
-            signature: None,
             certificate_keys: None,
             proxy: None,
             attribution: None,
@@ -174,7 +172,6 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
             secret: Digest::sha256(b"secret"),
             revocation_keys: vec!["serial/1".to_owned()],
             until: None,
-            key: None,
         }),
     })
 }

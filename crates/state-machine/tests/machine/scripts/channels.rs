@@ -28,7 +28,6 @@ impl Script {
                     .and_then(ChannelEvent::from_name)
                     .into_iter()
                     .collect(),
-                salt: Secret::new(""),
             },
             _ => ChannelAction::Delete,
         };

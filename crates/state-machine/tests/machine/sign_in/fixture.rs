@@ -128,7 +128,6 @@ pub fn open_console(by: &Principal) -> Command {
         secret: Digest::sha256(&[]),
         revocation_keys: Vec::new(),
         until: None,
-        key: None,
     })
 }
 

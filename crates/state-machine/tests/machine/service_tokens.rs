@@ -2,12 +2,13 @@
 
 use haltgate_audit::Kind;
 use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, Timestamp};
-use haltgate_state_machine::Command;
-use haltgate_state_machine::command::{IssueToken, Principal, RevokeToken};
+use haltgate_state_machine::command::{BudgetAction, BudgetSettings, ChangeBudget, IssueToken, Principal, RevokeToken};
 use haltgate_state_machine::row::TokenAccess;
+use haltgate_state_machine::{Command, Guard, Reply};
 
-use super::{Authority, ROOT, SECOND, World, grant, principal, request, verify_export};
 use crate::restore_helpers;
+use crate::sample_values::request;
+use crate::sign_in::fixture::{HOUR, ROOT, World, caller};
 
 /// Returns a command that issues an operator token whose name and ID are `name`.
 fn issue_command(by: Principal, name: &str, access: TokenAccess) -> Command {
@@ -24,9 +25,30 @@ fn issue_command(by: Principal, name: &str, access: TokenAccess) -> Command {
     })
 }
 
-fn issue(world: &mut World, authority: &Authority, name: &str, access: TokenAccess) -> Principal {
-    let command = world.signed(authority, issue_command(principal(ROOT), name, access));
-    assert_eq!(world.rejection(command), None);
+/// Returns a command that sets a budget. `id` is the request ID.
+fn grant(by: Principal, id: &str) -> Command {
+    Command::ChangeBudget(ChangeBudget {
+        by,
+        target: "org/acme/budget/total".parse().unwrap(),
+        action: BudgetAction::Set(Box::new(BudgetSettings {
+            amount: Some("5".to_owned()),
+            ..Default::default()
+        })),
+        request: request(id, ""),
+        justification: "more".into(),
+    })
+}
+
+#[track_caller]
+fn assert_refused(reply: &Reply, expected: &str) {
+    assert!(
+        matches!(reply, Reply::Refused(refusal) if refusal.to_string().contains(expected)),
+        "{reply:?}"
+    );
+}
+
+fn issue(world: &mut World, name: &str, access: TokenAccess) -> Principal {
+    world.apply(issue_command(caller(ROOT), name, access));
     find(world, name).unwrap()
 }
 
@@ -41,52 +63,41 @@ fn find(world: &World, name: &str) -> Option<Principal> {
 }
 
 #[test]
-fn token_needs_its_own_exemption_and_stays_within_its_limits() {
-    let authority = Authority::new();
-    let mut trust_store = authority.trust_store();
-    let exempt = ["*", "root", "root:billing", "root:pager"];
-    trust_store.signing_exempt = exempt.map(|name| format!("cluster/operator/{name}")).into();
-    let mut world = World::initialized(&authority, Some(trust_store));
-    world.assert_rejected(
-        issue_command(principal(ROOT), "x", TokenAccess::Standard),
-        "not signed",
-    );
-    let billing = issue(&mut world, &authority, "billing", TokenAccess::Standard);
-    let other = issue(&mut world, &authority, "other", TokenAccess::Standard);
-    let pager = issue(&mut world, &authority, "pager", TokenAccess::HaltsOnly);
+fn token_stays_within_its_limits() {
+    let mut world = World::with_guard(Guard::unlimited());
+    let billing = issue(&mut world, "billing", TokenAccess::Standard);
+    let pager = issue(&mut world, "pager", TokenAccess::HaltsOnly);
 
-    assert_eq!(world.rejection(grant(billing.clone(), "a")), None);
-    let entry = world.chain.last().unwrap();
+    let reply = world.apply(grant(billing.clone(), "a"));
+    assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
+    let entry = world.entries.last().unwrap();
     assert_eq!(entry.operator_id, "cluster/operator/root:billing");
     assert_eq!(entry.credential_id, "billing");
-    world.assert_rejected(grant(other, "b"), "not signed");
     for command in [
         grant(pager, "c"),
-        grant(principal(&billing.name), "d"),
+        grant(caller(&billing.name), "d"),
         issue_command(billing.clone(), "child", TokenAccess::Standard),
     ] {
-        world.assert_rejected(command, "limits of the service token");
+        assert_refused(&world.apply(command), "limits of the service token");
     }
-    world.now += 3_600 * SECOND;
-    world.assert_rejected(grant(billing, "e"), "has expired");
-    world.send(Command::FireTimers);
+    world.now += HOUR;
+    assert_refused(&world.apply(grant(billing, "e")), "has expired");
+    world.apply(Command::FireTimers);
     assert_eq!(
         haltgate_state_machine::invariants::violations(&world.rows),
         [""; 0]
     );
-    assert_eq!(verify_export(&world.chain).unwrap().1, 1);
 }
 
 #[test]
 fn restore_revokes_every_token() {
-    let authority = Authority::new();
-    let mut world = World::initialized(&authority, None);
-    issue(&mut world, &authority, "billing", TokenAccess::Standard);
-    issue(&mut world, &authority, "pager", TokenAccess::HaltsOnly);
-    let leaked = issue(&mut world, &authority, "leaked", TokenAccess::HaltsOnly);
+    let mut world = World::with_guard(Guard::unlimited());
+    issue(&mut world, "billing", TokenAccess::Standard);
+    issue(&mut world, "pager", TokenAccess::HaltsOnly);
+    let leaked = issue(&mut world, "leaked", TokenAccess::HaltsOnly);
     let backup = world.rows.clone();
-    world.send(Command::RevokeToken(RevokeToken {
-        by: principal(ROOT),
+    world.apply(Command::RevokeToken(RevokeToken {
+        by: caller(ROOT),
         id: leaked.credential.unwrap(),
         reason: "test".to_owned(),
         request: request("revoke", ""),

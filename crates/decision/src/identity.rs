@@ -1,0 +1,36 @@
+//! The parts of a caller's identity, such as `org/acme/approver/ada` or `cluster/admin/root`.
+
+mod spiffe;
+
+pub use self::spiffe::{AgentPattern, Identity, IdentityError, Name, PROBE_ORGANIZATION, Role, SIDECAR_AGENTS_MAX, organization_id, parse_uri};
+
+/// Parses a user's identity into its organization and role. The organization is `None` for a
+/// cluster-wide role. Returns `None` for agents, nodes and malformed names.
+pub fn parse_user(name: &str) -> Option<(Option<&str>, &str)> {
+    let (organization, role) = match *name.split('/').collect::<Vec<_>>() {
+        ["org", organization, role, _] => (Some(organization), role),
+        ["cluster", role, _] => (None, role),
+        _ => return None,
+    };
+    matches!(
+        role,
+        "approver" | "operator" | "auditor" | "admin" | "detector" | "member"
+    )
+    .then_some((organization, role))
+}
+
+/// Separates the issuer's user name from the token's name in the identity of a service token, such
+/// as `cluster/operator/ada:billing`. No user name can contain this character.
+pub const TOKEN_SEPARATOR: char = ':';
+
+/// Returns whether an identity belongs to a service token.
+pub fn is_token(identity: &str) -> bool {
+    identity.contains(TOKEN_SEPARATOR)
+}
+
+/// Returns the user name in an identity, without the role. For a service token, this is the user
+/// name of its issuer.
+pub fn user_name(identity: &str) -> &str {
+    let name = identity.rsplit('/').next().unwrap_or(identity);
+    name.split_once(TOKEN_SEPARATOR).map_or(name, |(user, _)| user)
+}
