@@ -16,9 +16,6 @@ lint:
       - shackle/v1/shackle.proto
     RPC_RESPONSE_STANDARD_NAME:
       - shackle/v1/shackle.proto
-    # PreExec and PreExecStream deliberately use the same request and response messages.
-    RPC_REQUEST_RESPONSE_UNIQUE:
-      - shackle/v1/shackle.proto
     # SP/1.0 defines enum values without a prefix (ACTIVE, PER_SESSION), and gives zero a meaning.
     ENUM_VALUE_PREFIX:
       - shackle/v1/shackle.proto

@@ -189,9 +189,6 @@ proxy:
   # How long requests that were already allowed continue without contact to the cluster. A halt
   # cannot reach them during that time.
   streamOutageTimeoutSeconds: 10
-  # How long the proxy forwards new requests of agents in the cluster's shadow mode while the cluster
-  # is unreachable, up to 3600. With 0, it refuses them.
-  shadowOutageTimeoutSeconds: 0
   # The other settings of docs/reference/proxy.md in TOML, and the Secrets with the files that they
   # refer to.
   config: ""

@@ -200,12 +200,6 @@ def fleet_panels() -> list[list[Panel]]:
                 "max(haltgate_shadow_mode_scopes)",
                 thresholds=("green", (1, "orange")),
             ),
-            tile(
-                "Proxies without cluster",
-                "The model proxies that cannot reach the cluster, and forward requests in shadow mode without a verdict.",
-                "sum(haltgate_proxy_outage_forwarding)",
-                thresholds=("green", (1, "red")),
-            ),
         ],
         [
             graph(
@@ -234,12 +228,9 @@ def fleet_panels() -> list[list[Panel]]:
             *top_spenders("haltgate_spend_usd_total"),
             graph(
                 "Calls that were not enforced",
-                "The calls that only shadow mode or observe mode allowed, and the requests that proxies forwarded during an outage.",
-                {
-                    "would be blocked: {{reason}}": rate_or_zero("reason", "haltgate_observed_verdicts_total"),
-                    "forwarded during an outage": "sum(rate(haltgate_proxy_outage_requests_total[$__rate_interval]))",
-                },
-                unit="reqps", colors={"forwarded during an outage": "red"},
+                "The calls that only shadow mode or observe mode allowed.",
+                {"would be blocked: {{reason}}": rate_or_zero("reason", "haltgate_observed_verdicts_total")},
+                unit="reqps",
             ),
         ],
     ]
@@ -287,12 +278,6 @@ def verdict_panels() -> list[list[Panel]]:
                 "Failed attempts by reason",
                 "The requests that failed because the cluster was unavailable or overloaded. Each retry counts, and the call may still have succeeded.",
                 {"{{reason}}": rate_or_zero("reason", "haltgate_unavailable_total")},
-                unit="reqps", stacked=True,
-            ),
-            graph(
-                "Verdicts by adapter",
-                "The calls that arrived through the endpoints for Claude Code, LiteLLM and AuthZEN.",
-                {"{{adapter}} {{verdict}}": rate_or_zero("adapter, verdict", "haltgate_adapter_verdicts_total")},
                 unit="reqps", stacked=True,
             ),
         ],

@@ -44,13 +44,10 @@ def settings(pod):
 
 class Proxy(unittest.TestCase):
     def test_timeouts_reach_the_proxy_and_extend_its_grace_period(self):
-        values = {"shutdownTimeoutSeconds": 900, "streamOutageTimeoutSeconds": 30, "shadowOutageTimeoutSeconds": 60, "config": "[traces]"}
+        values = {"shutdownTimeoutSeconds": 900, "streamOutageTimeoutSeconds": 30, "config": "[traces]"}
         pod = pods(render(values))["proxy"]
-        self.assertEqual([settings(pod)[f"{name}_timeout"] for name in ("shutdown", "stream_outage", "shadow_outage")], ["900s", "30s", "60s"])
+        self.assertEqual([settings(pod)[f"{name}_timeout"] for name in ("shutdown", "stream_outage")], ["900s", "30s"])
         self.assertEqual(pod["spec"]["terminationGracePeriodSeconds"], 935)
-
-    def test_proxy_fails_closed_by_default(self):
-        self.assertNotIn("shadow_outage_timeout", settings(pods(render())["proxy"]))
 
     def test_listener_uses_the_selected_certificate(self):
         for values, secret in [({}, "haltgate-proxy-tls"), ({"tls": {"secret": "all"}}, "all"), ({"proxy": {"tls": {"secret": "own"}}}, "own")]:

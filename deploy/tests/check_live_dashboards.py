@@ -169,8 +169,6 @@ def check_every_query(prometheus: "Prometheus", cluster: "Cluster", proxies: "Pr
         cluster.run("call", "--org", "acme", "--agent", "bot-1", "look", client="agent")
         cluster.pay("0.01", node=2)
         cluster.post("/v1/calls", {"session_key": next(unique), "tool": "forbidden", "params": {}})
-        evaluation = {"subject": {"type": "agent", "id": "bot-1"}, "action": {"name": "use"}, "resource": {"type": "tool", "id": "look"}}
-        cluster.post("/access/v1/evaluation", evaluation)
         proxies.call_model()
         proxies.call_tool()
         pending[:] = [query for query in pending if all(map(math.isnan, prometheus.values(query.expression)))]

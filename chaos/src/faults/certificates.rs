@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use haltgate_client::{Client, Credentials, Pool};
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use rand::RngExt as _;
 use tonic::Code;
 
 use super::Injection;
+use crate::grpc_requests::{is_allow, multiplexed};
 use crate::cluster::binary;
 use crate::simulated_hosts::{RPC_TIMEOUT, Testbed, call, net, run_command, wait_for, wait_until};
 
@@ -109,11 +110,9 @@ pub fn expire_during_stream(ctx: &mut Injection<'_>) {
         });
         let allowed: Vec<u64> = testbed.runtime.block_on(async {
             let mut client = ShackleDaemonClient::new(pool.channel());
-            let responses = futures::stream::iter(client.pre_exec_stream(requests).await);
+            let responses = futures::stream::iter(client.multiplex(requests.map(multiplexed)).await);
             let responses = responses.flat_map(tonic::Response::into_inner);
-            let allowed = |response: sp::PreExecResponse| {
-                (response.verdict() == sp::Verdict::Allow).then_some(response.call_number)
-            };
+            let allowed = |response: sp::MultiplexResponse| is_allow(&response).then_some(response.correlation_id);
             responses
                 .filter_map(async |response| allowed(response.ok()?))
                 .collect()

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::search_call;
 use haltgate_client::{Call, Registration, RunError, ToolOutput, UNAVAILABLE};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_client::AuditClient;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_client::AuditClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use tonic::Code;
 
 /// Each node in turn is the only survivor. The failed calls must not open the session's circuit
@@ -110,6 +110,18 @@ async fn wait_for_end<T>(mut stream: tonic::Streaming<T>) -> (tonic::Status, Ins
     }
 }
 
+/// Sends one request on a new `Multiplex` stream, and returns the code of its result.
+async fn multiplexed_code(
+    mut agent: ShackleDaemonClient<tonic::transport::Channel>,
+    request: sp::MultiplexRequest,
+) -> Result<Code, tonic::Status> {
+    let mut responses = agent.multiplex(tokio_stream::once(request)).await?.into_inner();
+    match responses.message().await?.and_then(|response| response.result) {
+        Some(sp::multiplex_response::Result::Error(error)) => Ok(error.grpc_code.into()),
+        _ => Ok(Code::Ok),
+    }
+}
+
 /// When the leader detects that it has lost its quorum, it must immediately fail all in-flight
 /// calls, halts and streams, regardless of their deadlines.
 #[tokio::test(flavor = "multi_thread")]
@@ -135,19 +147,12 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
             ..Default::default()
         })
         .await;
-    let calls = ShackleDaemonClient::new(agent.channel())
-        .pre_exec_stream(tokio_stream::pending())
-        .await;
     let streams = [
         (
             "Audit.Stream",
             tokio::spawn(wait_for_end(
                 entries.expect("the stream should open").into_inner(),
             )),
-        ),
-        (
-            "PreExecStream",
-            tokio::spawn(wait_for_end(calls.expect("the stream should open").into_inner())),
         ),
         (
             "WatchControl",
@@ -186,8 +191,14 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
                 ..admin::HaltsEngageRequest::default()
             });
             halt.set_timeout(Duration::from_secs(12));
-            let (call, halt) = tokio::join!(agent.pre_exec(call), operator.engage(halt));
+            let streamed = sp::MultiplexRequest {
+                timeout_ms: 12_000,
+                ..chaos::grpc_requests::multiplexed(search_call(&session, number + 100))
+            };
+            let streamed = multiplexed_code(agent.clone(), streamed);
+            let (call, streamed, halt) = tokio::join!(agent.pre_exec(call), streamed, operator.engage(halt));
             let codes = [
+                streamed.unwrap_or_else(|status| status.code()),
                 call.expect_err("the call should fail").code(),
                 halt.expect_err("the halt should fail").code(),
             ];
@@ -203,7 +214,7 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
     assert!(
         responses
             .iter()
-            .all(|(_, codes)| *codes == [Code::Unavailable; 2]),
+            .all(|(_, codes)| *codes == [Code::Unavailable; 3]),
         "{responses:?}"
     );
     assert!(

@@ -13,17 +13,17 @@ use std::net::TcpStream;
 use std::ops::RangeInclusive;
 
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, memory_mib};
-use chaos::grpc_requests::register;
+use chaos::grpc_requests::{is_allow, multiplexed, register};
 use chaos::simulated_hosts::call;
 use haltgate_client::request_id;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 /// Starts one node with the smallest cache, and registers a session.
 async fn start_node() -> (Cluster, String) {
-    let limits = "[limits]\ndeadline_ms = 30000\ncache_mib = 16\n";
+    let limits = "[limits]\ndeadline_ms = 30000\ncache_mib = 16\noverload_wait_ms = 0\n";
     let cluster = Cluster::launch(1, limits);
     cluster.set_budget("org/acme", "1000.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
@@ -33,21 +33,20 @@ async fn start_node() -> (Cluster, String) {
 /// Makes one call for each number, with a unique tool name and nonce, and asserts that all are
 /// allowed.
 async fn flood(cluster: &Cluster, session: &str, numbers: RangeInclusive<u64>) {
-    let session = session.to_owned();
-    let requests = futures::stream::iter(numbers.clone().map(move |number| call(&session, number)));
     let mut agent = ShackleDaemonClient::new(cluster.pool_on(0, "agent").channel());
-    let mut responses = agent
-        .pre_exec_stream(requests)
-        .await
-        .expect("the stream should open")
-        .into_inner();
-    for _ in numbers {
-        let response = responses
-            .message()
-            .await
-            .expect("the stream should not fail")
-            .expect("the stream should not end");
-        assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
+    // Small batches do not fill the leader's queue.
+    for batch in Vec::from_iter(numbers).chunks(200) {
+        let requests = Vec::from_iter(batch.iter().map(|number| multiplexed(call(session, *number))));
+        let stream = agent.multiplex(futures::stream::iter(requests)).await;
+        let mut responses = stream.expect("the stream should open").into_inner();
+        for _ in batch {
+            let response = responses
+                .message()
+                .await
+                .expect("the stream should not fail")
+                .expect("the stream should not end");
+            assert!(is_allow(&response), "{response:?}");
+        }
     }
 }
 

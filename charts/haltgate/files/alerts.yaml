@@ -107,15 +107,6 @@ groups:
             The p99 verdict latency at the MCP proxy {{ $labels.instance }} is
             {{ $value | humanizeDuration }}.
           runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
-      - alert: HaltgateProxyForwardsWithoutVerdicts
-        expr: sum by (cluster) (haltgate_proxy_outage_forwarding) > 0
-        for: 1m
-        labels: {severity: ticket}
-        annotations:
-          summary: >-
-            {{ $value }} model proxies cannot reach the cluster and forward requests in shadow mode
-            without a verdict. The kill switch does not reach them.
-          runbook_url: "{{ $externalURL }}/user/runbooks/no-verdicts.md"
       # A rolling restart of five nodes causes at most five leader changes.
       - alert: HaltgateFrequentLeaderChanges
         expr: max by (cluster) (increase(haltgate_raft_leader_changes_total[30m])) > 8

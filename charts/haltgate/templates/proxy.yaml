@@ -1,15 +1,12 @@
 {{- /* The settings that come from values. They precede `proxy.config`, which may end in a table. */ -}}
 {{- define "haltgate.proxyConfig" -}}
-{{- range $key, $value := dict "tls" "tls" "shutdown_timeout" "shutdownTimeoutSeconds" "stream_outage_timeout" "streamOutageTimeoutSeconds" "shadow_outage_timeout" "shadowOutageTimeoutSeconds" }}
+{{- range $key, $value := dict "tls" "tls" "shutdown_timeout" "shutdownTimeoutSeconds" "stream_outage_timeout" "streamOutageTimeoutSeconds" }}
 {{- if regexMatch (printf `(?m)^[\s\["']*%s[\s"']*[=.\]]` $key) $.config }}
 {{- fail (printf "proxy.config: the chart manages `%s`; set the value proxy.%s instead" $key $value) }}
 {{- end }}
 {{- end -}}
 shutdown_timeout = "{{ int .shutdownTimeoutSeconds }}s"
 stream_outage_timeout = "{{ int .streamOutageTimeoutSeconds }}s"
-{{- with int .shadowOutageTimeoutSeconds }}
-shadow_outage_timeout = "{{ . }}s"
-{{- end }}
 {{- if .tls.enabled }}
 {{- $file := empty .tls.secret | ternary "proxy-identity" "proxy-listener" }}
 tls = { cert = "{{ $file }}.crt", key = "{{ $file }}.key" }

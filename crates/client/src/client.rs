@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::NanoUsd;
-use haltgate_session::{Registration, attempt_token, call_id, request_id};
-use haltgate_wire::agent::VERDICT_AGE_MAX;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
+use haltgate_guarded_call::{Registration, attempt_token, call_id, request_id};
+use haltgate_protocol::agent::VERDICT_AGE_MAX;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::rpc::{Rpc, ServerStreaming, Unary};
 use tonic::{Response, Status, Streaming};
 
 use crate::bearer_token::{Bearer, TokenFile, TokenSource};
@@ -165,15 +165,6 @@ impl Client {
         self.pool.is_reachable(self.rpc_timeout).await
     }
 
-    /// Asks every node whether it has a quorum, and yields the results as they arrive. Only an LLM
-    /// proxy may do this.
-    pub fn probe_nodes(
-        &self,
-        timeout: Duration,
-    ) -> futures::stream::BoxStream<'static, Result<sp::ProbeNodeResponse, Status>> {
-        Box::pin(self.pool.call_each(&sp::ProbeNodeRequest {}, timeout))
-    }
-
     /// Sets the timeout for obtaining a verdict or redeeming a ticket, including retries. All other
     /// RPCs get ten times this timeout.
     ///
@@ -287,8 +278,8 @@ impl Client {
     pub async fn post_exec(&self, report: &sp::PostExecNotification) -> Result<Settlement, Status> {
         let response = self.send(report, self.rpc_timeout).await?;
         Ok(Settlement {
-            charged: haltgate_wire::agent::report::charged(response.metadata()),
-            warnings: haltgate_wire::agent::report::warnings(response.metadata()),
+            charged: haltgate_protocol::agent::report::charged(response.metadata()),
+            warnings: haltgate_protocol::agent::report::warnings(response.metadata()),
         })
     }
 

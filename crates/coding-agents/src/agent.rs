@@ -10,9 +10,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use haltgate_http_api::hook::Event;
 use haltgate_terminal::output;
-use haltgate_wire::ValidationError;
+use haltgate_protocol::ValidationError;
 use serde_json::Value;
 
 pub use self::event::{AgentFields, McpContext, member};
@@ -27,6 +26,7 @@ use crate::settings::file_change::FileChange;
 use crate::settings::handlers::{Handler, HandlerTest, command_group};
 use crate::settings::mcp::McpSettings;
 use crate::settings::{Level, SettingsError, SettingsFiles};
+use crate::tool_event::Event;
 
 /// A reference to one of the implementations in `agents/`.
 pub type AgentRef = &'static dyn CodingAgent;
@@ -126,12 +126,6 @@ pub trait CodingAgent: Sync {
 
     /// Returns the setting that lists disabled hooks. It is looked up in every agent's settings.
     fn disabled_hooks_setting(&self) -> Option<&'static str> {
-        None
-    }
-
-    /// Returns the path at which a node serves the agent's HTTP hook. It is recognized in every
-    /// agent's settings.
-    fn http_hook_path(&self) -> Option<&'static str> {
         None
     }
 

@@ -4,11 +4,6 @@
 //! command therefore ends in `finish`, which answers in the agent's own format. The check runs on
 //! the main thread, where it may block on the input or on a file lock, while a task on another
 //! thread watches for the deadline and for signals.
-//!
-//! The decision itself is made by `haltgate_http_api::hook`, as it is for the HTTP endpoint.
-//!
-//! The command does not forward events to that endpoint, because it needs the client's retries and
-//! failover, and only it knows the project directory and the enclosing run.
 
 mod approvals;
 mod error;
@@ -26,10 +21,10 @@ use std::time::Duration;
 use futures::future::select_all;
 use haltgate_client::relay_token;
 use haltgate_decision::denial_text::ALTERNATIVE_LABEL;
-use haltgate_http_api::hook::{self, CallContext, Decision, Phase};
-use haltgate_local_node::agent_connection::{AgentConnection, Announcement, ConnectionOptions, RemoteCaller};
+use haltgate_http_api::Decision;
+use haltgate_connection::agent_connection::{AgentConnection, Announcement, ConnectionOptions, RemoteCaller};
 use haltgate_terminal::{input_file, output};
-use haltgate_wire::RpcError;
+use haltgate_protocol::RpcError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -45,6 +40,7 @@ use crate::agent::{AgentRef, ApprovalPrompt, CHECK_TIMEOUT, HookOrigin};
 use crate::agents::SupportedAgent;
 use crate::machine;
 use crate::mcp_servers::Candidates;
+use crate::tool_event::{self, CallContext, Phase};
 
 /// The size limit of an event. An event after a tool contains the tool's whole result.
 const EVENT_BYTES_MAX: u64 = 64 << 20;
@@ -280,7 +276,7 @@ impl HookCall<'_> {
         if decision.approval.is_some() {
             decision = self.wait_for_approval(decision, wait_until).await?;
         }
-        let Some(message) = hook::denial_message(&decision) else {
+        let Some(message) = tool_event::denial_message(&decision) else {
             if self.input.event.tool_use_id.is_empty() {
                 self.store_call(None);
             }
@@ -291,8 +287,8 @@ impl HookCall<'_> {
             reason: haltgate_proxy::counted_reason(&decision.reason, decision.reason_class == "temporary")
                 .to_owned(),
         });
-        Ok(if hook::stops_turn(&decision) {
-            let notice = format!("{}{}", hook::stop_reason(&decision), self.resume_hint(&decision));
+        Ok(if tool_event::stops_turn(&decision) {
+            let notice = format!("{}{}", tool_event::stop_reason(&decision), self.resume_hint(&decision));
             Reply::Stop { message, notice }
         } else {
             self.pending_reply(&decision).unwrap_or(Reply::Deny(message))

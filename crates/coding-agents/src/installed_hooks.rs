@@ -16,7 +16,7 @@ use crate::settings::{Level, json, read};
 pub struct InstalledHook {
     pub level: Level,
     pub file: PathBuf,
-    /// `None` for an HTTP hook, and for a plugin that is too damaged to read.
+    /// `None` for a plugin that is too damaged to read.
     pub command: Option<HookCommand>,
     /// Whether the agent runs the hook at all.
     pub is_enabled: bool,
@@ -70,12 +70,9 @@ pub fn runs_haltgate(handler: &Handler<'_>) -> bool {
     command_of(handler.value).is_some()
 }
 
-/// Returns whether a hook asks Haltgate before a tool runs, with a command or over HTTP.
+/// Returns whether a hook asks Haltgate before a tool runs.
 pub fn asks_haltgate(agent: AgentRef, handler: &Handler<'_>) -> bool {
-    let url = json::text(handler.value, "url");
-    let mut paths = agents::all().filter_map(|other| other.http_hook_path());
-    agent.profile().events.first() == Some(&handler.event)
-        && (runs_haltgate(handler) || paths.any(|path| url.contains(path)))
+    agent.profile().events.first() == Some(&handler.event) && runs_haltgate(handler)
 }
 
 /// Returns the command of a hook in a settings file, if that hook runs Haltgate.
@@ -149,10 +146,9 @@ impl InstalledHook {
     /// Returns the `haltgate setup` command that manages this hook's file, or else a command that
     /// opens the file in an editor.
     pub fn repair_command(&self, agent: AgentRef, dir: &Path, setup_options: &str) -> String {
-        let is_command_hook = self.command.is_some() || agent.plugin().is_some();
-        if is_command_hook && self.file == agent.user_hook_file() {
+        if self.file == agent.user_hook_file() {
             format!("haltgate setup {}{setup_options}", agent.name())
-        } else if is_command_hook && self.file == agent.project_hook_file(dir) {
+        } else if self.file == agent.project_hook_file(dir) {
             format!("haltgate setup {} --project{setup_options}", agent.name())
         } else {
             edit_command(&self.file)
@@ -181,9 +177,8 @@ impl InstalledHook {
     /// Checks the fields that surround the command.
     fn check_handler(&mut self, agent: AgentRef, handler: &Handler<'_>) {
         let repair = agent.fail_closed_repair(&self.file, handler.value);
-        let is_beyond_setup = self.command.is_none() || self.level == Level::Managed;
-        if is_beyond_setup && let Some(repair) = &repair {
-            // `setup` cannot repair an HTTP hook or managed settings, but this command can.
+        if self.level == Level::Managed && let Some(repair) = &repair {
+            // `setup` cannot repair managed settings, but this command can.
             self.problems.push(HookProblem {
                 problem: "the hook fails open, because the tool runs if the hook gives no answer".to_owned(),
                 fix: format!("make it fail closed with `{repair}`"),

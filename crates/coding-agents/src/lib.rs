@@ -4,15 +4,16 @@
 //! |---|---|
 //! | [`hook`] | Checks a tool call, or reports its outcome |
 //! | [`key_helper`] | Provides the credential for a signed-in user's model calls |
-//! | [`run`] | Runs a command behind the LLM proxy, with hooks if it is a coding agent |
+//! | [`launch_plan`], [`base_urls`] | Point a command at the proxy of `haltgate run`, and add hooks |
+//! | [`single_evaluation`] | Decides which tool calls that proxy leaves to a hook |
 //! | [`setup`] | Adds hooks to an agent's settings, or removes them |
-//! | [`doctor`] | Finds the problems of the installed hooks |
+//! | [`hook_check`] | Finds the problems of the installed hooks |
 //!
 //! These modules are the same for every agent. The trait in `agent.rs` describes how agents
 //! differ, and each agent implements it in one module in `agents/`.
 //!
-//! Deciding an event belongs in `http-api`, the LLM proxy in `proxy`, and the choice of a cluster
-//! in `local-node`. Command-line arguments and the printing of results belong in `cli`.
+//! The texts of denials belong in `http-api`, the LLM proxy in `proxy`, and the choice of a cluster
+//! in `connection`. Command-line arguments and the printing of results belong in `cli`.
 //!
 //! `CONTRIBUTING.md` lists the steps for adding a coding agent.
 
@@ -20,19 +21,21 @@
 
 mod agent;
 mod agents;
-mod base_urls;
-pub mod doctor;
+pub mod base_urls;
+pub mod hook_check;
 pub mod hook;
 mod installed_hooks;
 pub mod key_helper;
+pub mod launch_plan;
 mod machine;
 mod mcp_servers;
-pub mod run;
 mod settings;
 pub mod setup;
+pub mod single_evaluation;
+mod tool_event;
 
 pub use agent::{ApprovalPrompt, BLOCK_STATUS, HookOrigin, HookProblem, RedirectError};
 pub use agents::{SupportedAgent, session_id_from_environment};
-pub use settings::SettingsError;
+pub use settings::{NODE_CA_VARIABLE, SettingsError};
 pub use settings::file_change::FileChange;
 pub use settings::shell::quote;

@@ -24,14 +24,15 @@ use haltgate_decision::machine_facts::{FileAction, FileState, MachineFacts, Pack
 use haltgate_decision::params::json::Value;
 use haltgate_decision::params::{DEPTH_MAX, PARAMS_BYTES_MAX};
 use haltgate_decision::tool_catalog::{Kind, Tool};
-use haltgate_http_api::hook::{Event, Phase};
 use haltgate_inspect::machine::{Machine, WriteKind, may_need_facts};
 use haltgate_inspect::{Context, Inspectors};
-use haltgate_wire::agent::machine_facts;
-use haltgate_wire::guard_config::{self, presets};
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_protocol::agent::machine_facts;
+use haltgate_protocol::guard_config::presets;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::guard_config::catalog::parse_catalog;
 
 use self::new_files::NewFiles;
+use crate::tool_event::{Event, Phase};
 
 /// The name of every built-in tool that changes files contains one of these words.
 const FILE_TOOL_WORDS: [&str; 5] = ["write", "edit", "create", "replace", "patch"];
@@ -100,13 +101,14 @@ impl Call {
         if self.tool.is_mcp() || !is_file_tool && !needs_programs && !has_relevant_text(&params) {
             return Some((facts, None));
         }
-        let base = guard_config::guard(&proto::GuardConfig {
+        let base = presets::resolve(&proto::GuardConfig {
             extends: vec![presets::BASE.to_owned()],
             ..proto::GuardConfig::default()
         })
         .ok()?;
+        let catalog = parse_catalog("tools", &base.tools).ok()?;
         let mut tool = Tool::default();
-        tool.merge(base.tools.as_ref(), &self.tool);
+        tool.merge(catalog.as_ref(), &self.tool);
         let is_shell = tool.inspect.first()?.kind == Kind::Shell;
         // A tool such as `write_stdin` types into a shell that may be anywhere.
         facts.is_directory_uncertain |= is_shell && is_file_tool;

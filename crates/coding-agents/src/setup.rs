@@ -14,7 +14,6 @@ mod mcp;
 mod mcp_catalog;
 mod mcp_edits;
 mod mcp_launch;
-mod mcp_remote;
 mod model_routing;
 mod originals;
 
@@ -24,12 +23,12 @@ use std::path::{Path, PathBuf};
 use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::{Client, request_id};
 use haltgate_decision::Digest;
-use haltgate_local_node::agent_connection::{AgentConnection, Cluster, ConnectionOptions};
-use haltgate_local_node::files::{AtomicFile, create_private_dir};
-use haltgate_local_node::local_node::{AGENT_SCOPE, state_dir};
+use haltgate_connection::agent_connection::{AgentConnection, Cluster, ConnectionOptions};
+use haltgate_connection::files::{AtomicFile, create_private_dir};
+use haltgate_connection::local_node::{AGENT_SCOPE, state_dir};
 use haltgate_terminal::{file_error, output};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::{Code, Status};
@@ -38,8 +37,6 @@ pub use self::error::SetupError;
 pub use self::managed::managed_files;
 use self::mcp::McpPlan;
 pub use self::mcp_catalog::{McpCatalog, pin_file};
-pub use self::mcp_launch::endpoint_from_environment;
-pub use self::mcp_remote::REMOTE_SERVER_VARIABLE;
 use self::model_routing::RoutingPlan;
 pub use crate::agent::ManagedFile;
 use crate::agent::{ApprovalPrompt, HookCommand};
@@ -258,7 +255,7 @@ impl Target {
     fn previous_command(&self) -> Result<Option<HookCommand>, SetupError> {
         let (agent, mut previous) = (self.options.agent.0, None);
         for hook in installed_hooks::find(agent, &self.dir) {
-            if is_same_file(&hook.file, &self.file) && (hook.command.is_some() || agent.plugin().is_some()) {
+            if is_same_file(&hook.file, &self.file) {
                 previous = hook.command;
             } else if self.options.project || hook.level != Level::Project {
                 let command = hook.repair_command(agent, &self.dir, " --undo");

@@ -2,17 +2,15 @@
 //! authorization, limits and metrics as gRPC requests.
 
 use std::convert::Infallible;
-use std::fmt;
-use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::uri::PathAndQuery;
 use axum::http::{Extensions, HeaderMap, HeaderValue, Request, Response};
 use haltgate_decision::RequestId;
-use haltgate_wire::proto::shackle::v1::PostExecNotification;
-use haltgate_wire::rpc::{ServerStreaming, Unary};
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_protocol::proto::shackle::v1::PostExecNotification;
+use haltgate_protocol::rpc::{ServerStreaming, Unary};
+use haltgate_protocol::{RpcError, ValidationError};
 use tonic::body::Body;
 use tonic::client::Grpc;
 use tonic::{Status, Streaming};
@@ -26,25 +24,17 @@ const TRACEPARENT: &str = "traceparent";
 /// A node's gRPC services, including their middleware.
 pub type Rpcs = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
-/// Records the verdicts that the adapters for third-party protocols return. The RPC and HTTP status
-/// metrics do not show them.
-pub trait AdapterMetrics: fmt::Debug + Send + Sync {
-    /// Counts one call through an adapter. `verdict` is `none` if an error prevented a verdict.
-    fn record_verdict(&self, adapter: &str, verdict: &str);
-}
-
 /// A handle to a node's gRPC services that does not use the network. It is the state of the HTTP
 /// routers. Handlers call RPCs through a [`CallerClient`].
 #[derive(Debug, Clone)]
 pub struct RpcClient {
     rpcs: Rpcs,
-    pub(crate) metrics: Arc<dyn AdapterMetrics>,
 }
 
 impl RpcClient {
     /// Creates a client.
-    pub fn new(rpcs: Rpcs, metrics: Arc<dyn AdapterMetrics>) -> Self {
-        Self { rpcs, metrics }
+    pub fn new(rpcs: Rpcs) -> Self {
+        Self { rpcs }
     }
 }
 
@@ -55,7 +45,7 @@ const SIMULATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2
 /// extractor.
 #[derive(Debug, Clone)]
 pub struct CallerClient {
-    pub(crate) node: RpcClient,
+    node: RpcClient,
     /// The request's extensions, which contain the caller's authenticated identity.
     extensions: Extensions,
     pub(crate) headers: HeaderMap,
@@ -112,10 +102,10 @@ impl CallerClient {
     ) -> Result<(haltgate_decision::NanoUsd, Vec<String>), RpcError> {
         let response = self.unary(report).await;
         let response = response.map_err(|status| RpcError::from_status(&status))?;
-        let charged = haltgate_wire::agent::report::charged(response.metadata()).unwrap_or_default();
+        let charged = haltgate_protocol::agent::report::charged(response.metadata()).unwrap_or_default();
         Ok((
             charged,
-            haltgate_wire::agent::report::warnings(response.metadata()),
+            haltgate_protocol::agent::report::warnings(response.metadata()),
         ))
     }
 
@@ -124,7 +114,7 @@ impl CallerClient {
         let path = PathAndQuery::from_static(M::RPC.route());
         let codec = ProstCodec::<M, M::Reply>::default();
         let mut request = self.request(message);
-        if M::RPC == haltgate_wire::rpc::Rpc::GuardsSimulate {
+        if M::RPC == haltgate_protocol::rpc::Rpc::GuardsSimulate {
             request.set_timeout(SIMULATION_TIMEOUT);
         }
         grpc.unary(request, path, codec).await

@@ -15,8 +15,8 @@ use haltgate_state_machine::command::{PreExec, Principal, Register, RuleFacts};
 use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::row::{Fault, Read as _, Record, Rows, Session};
 use haltgate_state_machine::{GuardPath, Overlay};
-use haltgate_wire::RpcError;
-use haltgate_wire::agent::RuleInput;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::agent::RuleInput;
 
 use crate::argument_rules::{Surroundings, evaluate_arguments, rule_tags};
 use crate::proposal::{PreExecOutcome, Proposal, parse_reply, simulate};
@@ -134,7 +134,6 @@ pub fn new_session(organization: &OrganizationId, agent: &AgentId) -> Register {
         guard: None,
         session_key: None,
         shared_session: false,
-        renew_daily: false,
         limits: None,
         software: None,
         attribution: None,

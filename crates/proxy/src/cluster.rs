@@ -6,7 +6,6 @@ pub mod conversation;
 pub mod halt_watch;
 pub mod hold;
 pub mod interrupts;
-pub mod outage;
 pub mod reports;
 pub mod sessions;
 pub mod tenants;

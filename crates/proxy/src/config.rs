@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use haltgate_decision::{NanoUsd, OrganizationId};
 use haltgate_model_api::{Cloud, Family, Provider, matches_request};
-use haltgate_wire::agent::proxy::OUTAGE_TIMEOUT_MAX;
 use serde::Deserialize;
 
+/// The longest time for which a response may continue without contact to the cluster.
+const OUTAGE_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 /// The names that an upstream cannot have, because they are the first segment of other paths.
 const RESERVED_NAMES: [&str; 6] = ["v1", "v1alpha", "v1beta", "livez", "readyz", "metrics"];
 /// The families whose own providers are the upstreams of a proxy without a configuration.
@@ -51,9 +52,6 @@ pub struct Config {
     pub shutdown_timeout: Duration,
     /// How long requests that have a hold continue without contact to the cluster.
     pub stream_outage_timeout: Duration,
-    /// How long requests in the cluster's shadow mode are forwarded while the cluster is
-    /// unreachable. Zero turns this off.
-    pub shadow_outage_timeout: Duration,
     /// The process's limit on open files, from which the limits on connections and requests follow.
     pub open_files: Option<u64>,
     /// The settings for exporting OpenTelemetry spans. If it is `None`, no spans are exported.
@@ -161,7 +159,6 @@ impl Default for Config {
             max_request_bytes: 64 << 20,
             shutdown_timeout: Duration::from_secs(600),
             stream_outage_timeout: Duration::from_secs(10),
-            shadow_outage_timeout: Duration::ZERO,
             open_files: None,
             traces: None,
         }
@@ -292,11 +289,6 @@ impl Config {
                 file.stream_outage_timeout,
                 defaults.stream_outage_timeout,
             )?,
-            shadow_outage_timeout: duration(
-                "shadow_outage_timeout",
-                file.shadow_outage_timeout,
-                defaults.shadow_outage_timeout,
-            )?,
             open_files: None,
             traces: file.traces,
         })
@@ -338,16 +330,10 @@ impl Config {
             "max_request_bytes",
             &format!("must be between 1 and {REQUEST_BYTES_MAX}"),
         )?;
-        for (setting, timeout) in [
-            ("stream_outage_timeout", self.stream_outage_timeout),
-            ("shadow_outage_timeout", self.shadow_outage_timeout),
-        ] {
-            require(timeout <= OUTAGE_TIMEOUT_MAX, setting, "must be at most one hour")?;
-        }
         require(
-            self.shadow_outage_timeout.is_zero() || self.has_certificate,
-            "shadow_outage_timeout",
-            "the proxy needs its own certificate for this setting; pass it with `--cert` and `--key`",
+            self.stream_outage_timeout <= OUTAGE_TIMEOUT_MAX,
+            "stream_outage_timeout",
+            "must be at most one hour",
         )?;
         let ratio = self.traces.as_ref().and_then(|traces| traces.ratio);
         require(
@@ -522,7 +508,6 @@ struct ConfigFile {
     max_request_bytes: Option<usize>,
     shutdown_timeout: Option<String>,
     stream_outage_timeout: Option<String>,
-    shadow_outage_timeout: Option<String>,
     traces: Option<Traces>,
     organizations: Option<Vec<String>>,
     upstreams: Option<Vec<UpstreamSection>>,
@@ -592,7 +577,7 @@ impl UpstreamSection {
         };
         let mut fixed_prices = BTreeMap::new();
         for (path, usd) in &self.fixed_prices {
-            let price = haltgate_wire::money::dollars("fixed_prices", *usd)
+            let price = haltgate_protocol::money::dollars("fixed_prices", *usd)
                 .ok()
                 .filter(|price| !price.is_negative());
             let price = price
@@ -722,10 +707,6 @@ mod tests {
             ),
             ("shutdown_timeout = 'soon'".to_owned(), "shutdown_timeout"),
             ("stream_outage_timeout = '2h'".to_owned(), "at most one hour"),
-            (
-                "shadow_outage_timeout = '5m'".to_owned(),
-                "needs its own certificate",
-            ),
             ("max_request_bytes = 0".to_owned(), "max_request_bytes"),
         ] {
             let error = parse(&text).unwrap_err().to_string();

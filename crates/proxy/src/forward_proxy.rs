@@ -70,8 +70,6 @@ pub async fn handle(
         None => Box::pin(destination(&state, interceptor, &request)).await,
     };
     let mut interrupts = Interrupts {
-        fallback: Default::default(),
-        is_unfunded: false,
         disconnected: reply.disconnected.clone(),
         shutdown_deadline: state.shutdown_deadline.child_token(),
         stop: None,

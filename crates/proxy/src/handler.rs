@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::Digest;
-use haltgate_wire::agent::proxy::is_jwt;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::agent::proxy::is_jwt;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
@@ -15,7 +15,6 @@ use tokio::time::Instant;
 use crate::capacity::ResponseMemory;
 use crate::cluster::conversation::Conversation;
 use crate::cluster::interrupts::{self, Interrupts};
-use crate::cluster::outage::Fallback;
 use crate::cluster::sessions::Session;
 use crate::failure::{Failure, OVERLOADED, counted_reason};
 use crate::http::compression::Compression;
@@ -78,8 +77,6 @@ pub async fn serve_probe(state: &State, head: &Parts, reply: &mut Reply) -> bool
     }
     let text = match head.uri.path() {
         "/livez" => "ok\n".to_owned(),
-        // A load balancer must keep sending the requests that the proxy can serve during an outage.
-        "/readyz" if state.outage.as_ref().is_some_and(|outage| outage.has_lease()) => "ok\n".to_owned(),
         "/readyz" if Box::pin(state.client.clone().timeout(READY_TIMEOUT).is_reachable()).await => {
             "ok\n".to_owned()
         }
@@ -162,20 +159,17 @@ async fn forward<'a>(
         .endpoint
         .as_ref()
         .map_or("free", |endpoint| endpoint.api.name());
-    let fallback = Fallback::new(state.outage.as_ref(), &caller);
     let mut interrupts = Interrupts {
         disconnected: reply.disconnected.clone(),
         shutdown_deadline: state.shutdown_deadline.child_token(),
         stop: None,
-        fallback: fallback.clone(),
-        is_unfunded: false,
     };
     let pending = state
         .pending_work
         .reserve(state.sessions.key(&caller)?.consumer_at(caller.address), 1)?;
     // The session comes first, so that a caller without a valid key cannot use up the memory.
     let mut session = interrupts
-        .guard(fallback.session(&state.sessions, &caller, None))
+        .guard(Box::pin(state.sessions.get(&caller, None)))
         .await?;
     // The key's organization may not have been known before.
     drop(pending);
@@ -196,10 +190,7 @@ async fn forward<'a>(
     // A small metered request is cheap to parse, so the halt check can wait for its verdict.
     if target.endpoint.is_none() || compression.is_some() || !inbound::is_small(unread) {
         // A disconnect does not cancel this, because a node closes a connection with many resets.
-        let mut checked = fallback
-            .try_cluster(|| check_not_halted(&session))
-            .await
-            .unwrap_or(Ok(()));
+        let mut checked = Box::pin(check_not_halted(&session)).await;
         if checked.as_ref().is_err_and(Failure::needs_registration) {
             session = Box::pin(state.sessions.get(&caller, Some(&session))).await?;
             checked = Box::pin(check_not_halted(&session)).await;

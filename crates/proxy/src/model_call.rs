@@ -17,13 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use haltgate_client::Settlement;
 use haltgate_model_api::{
     Api, ESTIMATE_WARNING, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter,
     TIMEOUT_STATUSES, ToolCall, ToolVerdict, WHOLE_LIMIT_WARNING,
 };
-use haltgate_wire::attribution::TAGS_MAX;
+use haltgate_protocol::attribution::TAGS_MAX;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
@@ -120,9 +119,8 @@ impl<'a> ModelCall<'a> {
         let hold = Box::pin(self.reserve(session, &mut request)).await?;
         for model in &request.other_models {
             let provider = request.provider.price_provider();
-            let check = || verdicts::check_model(&hold.session, model, provider, self.tags.clone());
-            if hold.unfunded.is_none()
-                && let Ok(Err(failure)) = self.interrupts.fallback.try_cluster(check).await
+            if let Err(failure) =
+                verdicts::check_model(&hold.session, model, provider, self.tags.clone()).await
             {
                 self.release(&hold).await;
                 return Err(failure);
@@ -177,27 +175,7 @@ impl<'a> ModelCall<'a> {
         self.conversation.record_response(&filter);
         // The client's next request must see the new balance, so this precedes the last byte.
         self.settle(&hold, &filter, None).await;
-        let mut session = Arc::clone(&hold.session);
-        if !calls.is_empty() {
-            session = self.replace_placeholder(session).await.inspect_err(|failure| {
-                self.reply
-                    .cut(failure, filter.error_event(&failure.code, &failure.message));
-            })?;
-        }
-        Box::pin(self.deliver(&session, filter, memory, &calls)).await
-    }
-
-    /// Registers the session of a request that began during an outage, if that is over.
-    async fn replace_placeholder(&self, session: Arc<Session>) -> Result<Arc<Session>, Failure> {
-        match session.is_placeholder() {
-            true => {
-                self.interrupts
-                    .fallback
-                    .session(&self.state.sessions, self.caller, None)
-                    .await
-            }
-            false => Ok(session),
-        }
+        Box::pin(self.deliver(&hold.session, filter, memory, &calls)).await
     }
 
     /// Reads a request. One that cannot be metered gets the operator's fixed price, if there is one.
@@ -273,18 +251,11 @@ impl<'a> ModelCall<'a> {
                 .insert("haltgate_hooks".to_owned(), "trusted".to_owned());
         }
         let results = std::mem::take(&mut request.tool_results);
-        let session = self.replace_placeholder(session).await?;
-        if state.config.check_tool_calls && !session.is_placeholder() {
+        if state.config.check_tool_calls {
             let _pending = state
                 .pending_work
                 .reserve(session.key.consumer(), results.len().min(RESULTS_MAX))?;
-            let tool_calls = self.tool_calls(&session);
-            // During an outage, the reports continue in the background.
-            tokio::select! {
-                biased;
-                () = tool_calls.report_results(results) => {}
-                _ = self.interrupts.fallback.activated() => {}
-            }
+            self.tool_calls(&session).report_results(results).await;
         }
         let default_limit = state.config.default_max_output_tokens;
         let call = hold::model_call(request, default_limit);
@@ -305,10 +276,6 @@ impl<'a> ModelCall<'a> {
             .metrics
             .hold_duration
             .observe(started.elapsed().as_secs_f64());
-        if self.interrupts.is_unfunded {
-            state.metrics.outage_requests.inc();
-            state.client.record_unanswered_call();
-        }
         match &result {
             Ok(hold) => self.span.record_limit(hold.grant.max_output_tokens),
             Err(failure)
@@ -545,7 +512,7 @@ impl<'a> ModelCall<'a> {
         let has_fallback_price = hold.has_fallback_price;
         let record = move |settlement: Option<Settlement>| {
             for warning in settlement.iter().flat_map(|settlement| &settlement.warnings) {
-                if warning.ends_with(haltgate_wire::UNCHARGED_WARNING) {
+                if warning.ends_with(haltgate_decision::value::money::UNCHARGED_WARNING) {
                     tracing::warn!(%upstream, %warning, "the recorded spend is below the provider's bill");
                     state.totals.record_undercharged();
                 } else if warning.starts_with("max_call_usd:") {
@@ -561,14 +528,9 @@ impl<'a> ModelCall<'a> {
             state.metrics.record_usage(&upstream, &usage, cost);
             state.totals.record_usage(&usage, cost, has_fallback_price);
         };
-        let (reporter, fallback) = (&self.state.reporter, self.interrupts.fallback.clone());
-        let sent = reporter.send_then(&hold.session.settlement_client, hold.address(report), record);
-        async move {
-            tokio::select! {
-                () = sent => {}
-                _ = fallback.activated() => {}
-            }
-        }
+        self.state
+            .reporter
+            .send_then(&hold.session.settlement_client, report, record)
     }
 
     fn warn_once(&self, warning: &'static str) {
@@ -579,12 +541,9 @@ impl<'a> ModelCall<'a> {
 
     /// Releases the hold of a request that the provider has rejected or never received.
     fn release(&self, hold: &Hold) -> impl Future<Output = ()> + use<> {
-        let send = || {
-            self.state
-                .reporter
-                .send(&hold.session.settlement_client, hold.not_started())
-        };
-        futures::future::OptionFuture::from(hold.unfunded.is_none().then(send)).map(drop)
+        self.state
+            .reporter
+            .send(&hold.session.settlement_client, hold.not_started())
     }
 
     fn tool_calls<'b>(&self, session: &'b Session) -> ToolCalls<'b>
@@ -688,10 +647,6 @@ async fn check_tool_calls(
             biased;
             checked = tool_calls.check(call, interrupts) => checked?,
             never = tool_calls.renew(allowed) => match never {},
-        };
-        let Some(checked) = checked else {
-            verdicts.push(ToolVerdict::Allow);
-            continue;
         };
         state.metrics.record_tool_call(&checked.verdict);
         if !checked.was_allowed_at_once() {

@@ -154,15 +154,6 @@ impl Proxy {
     /// Serves requests. Returns after `shutdown` has completed, open requests have ended or been
     /// cut, and their usage has been reported.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) {
-        let outage = self.state.outage.clone();
-        let serve = Box::pin(self.serve_until(shutdown));
-        match outage {
-            Some(outage) => outage.run_during(serve).await,
-            None => serve.await,
-        }
-    }
-
-    async fn serve_until(self, shutdown: impl Future<Output = ()>) {
         let (state, closing, mut connections) = (self.state, CancellationToken::new(), JoinSet::new());
         let mut shutdown = pin!(shutdown);
         for upstream in &state.config.upstreams {

@@ -1,6 +1,5 @@
 //! The state that all requests of a proxy share. None of it must survive a restart.
 
-use std::sync::Arc;
 
 use haltgate_client::Client;
 use haltgate_decision::Digest;
@@ -9,7 +8,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::capacity::{Pool, ResponseMemory};
 use crate::cluster::halt_watch::HaltWatch;
-use crate::cluster::outage::Outage;
 use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::{Delegation, Session, Sessions, SingleRun};
 use crate::cluster::tool_calls::DeliveredCalls;
@@ -38,8 +36,6 @@ pub struct State {
     pub relay: Option<(Relay, String)>,
     pub sessions: Sessions,
     pub halt_watch: HaltWatch,
-    /// Set if the configuration has a `shadow_outage_timeout`.
-    pub outage: Option<Arc<Outage>>,
     pub reporter: Reporter,
     pub delivered_calls: DeliveredCalls,
     pub body_memory: Pool,
@@ -77,14 +73,7 @@ impl State {
         for upstream in &config.upstreams {
             forwarders.push(Box::pin(Forwarder::new(upstream.clone(), single_run.is_some())).await?);
         }
-        let mut outage = None;
-        if !config.shadow_outage_timeout.is_zero() {
-            let own = client.with_own_connections();
-            let own = own.map_err(|error| StartError::invalid("the cluster's credentials", error))?;
-            outage = Some(Arc::new(Outage::new(config.shadow_outage_timeout, own, &metrics)));
-        }
         Ok(Self {
-            outage,
             forwarders,
             interceptor,
             path_secret: single_run

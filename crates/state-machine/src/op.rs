@@ -15,7 +15,6 @@ pub(crate) mod kill_switch;
 pub(crate) mod open_call;
 pub(crate) mod post_exec;
 pub(crate) mod pre_exec;
-pub(crate) mod proxy_lease;
 pub(crate) mod put_guard;
 pub(crate) mod recorded_arguments;
 pub(crate) mod redeem_ticket;

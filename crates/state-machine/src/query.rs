@@ -13,7 +13,6 @@ mod detectors;
 mod issuers;
 mod open_calls;
 mod previews;
-mod proxies;
 mod runs;
 mod session_limits;
 mod usage;
@@ -41,7 +40,6 @@ use haltgate_decision::{
 pub use issuers::{issuer_proposals, issuers};
 pub use open_calls::{CallCursor, CallFilter, open_calls};
 pub use previews::{GuardPreview, PathChange, overlay_guards, preview_budgets, preview_guards};
-pub use proxies::{outage_permit, proxy_leases};
 pub use runs::{latest_session, runs, session_or_run_view};
 pub use session_limits::session_limit_usage;
 pub use usage::{UsageFilter, UsageGroup, UsageLimitError, UsageReport, organizations_with_usage, usage};
@@ -378,7 +376,7 @@ pub fn find_by_session_key<R: Rows>(
     if session.status == SessionStatus::Stale
         || register.guard.is_some() && register.guard != session.guard
         || session_lookup::changes_attribution(register, &session)
-        || session_lookup::needs_renewal(rows, register, &session, cluster.now)?
+        || session_lookup::needs_renewal(rows, register, &session)?
         || !session_lookup::new_limits(rows, register)?.is_ok_and(|layers| layers.is_empty())
     {
         return Ok(None);

@@ -4,7 +4,7 @@
 //! they always agree. A shared session represents many runs, so loop detection does not apply to
 //! it.
 
-use haltgate_decision::{DurationNs, SessionId, Timestamp};
+use haltgate_decision::{SessionId, Timestamp};
 
 use crate::command::Register;
 use crate::credential_check::has_personal_key;
@@ -16,8 +16,6 @@ use crate::row::guard::SharedBy;
 use crate::row::refusal::{InvalidError, Refusal};
 use crate::row::{Credential, Fault, Guard, Read as _, Rows, Run, Session};
 use crate::scope::RunId;
-
-const DAY: DurationNs = DurationNs::from_secs(24 * 3600);
 
 /// Returns the session that the request's session key refers to. That is the open session of the
 /// run, or a session that an operator has terminated and whose calls must be denied.
@@ -67,7 +65,7 @@ pub(crate) fn changes_tags(register: &Register, session: &Session) -> bool {
 /// Returns whether a worker's registration adds its delegated session to a worker run. Only the first
 /// key counts. A key that a gateway or proxy uses for all of its callers does not identify a worker.
 pub fn joins_worker_run(register: &Register, child: &Session) -> bool {
-    let names_one_run = register.session_key.is_some() && !register.shared_session && !register.renew_daily;
+    let names_one_run = register.session_key.is_some() && !register.shared_session;
     names_one_run && child.key.is_none() && child.ended_at.is_none()
 }
 
@@ -83,30 +81,22 @@ pub(crate) fn new_limits(
     }
 }
 
-/// Returns whether a registration replaces the open session of its run. It does so on a new UTC day
-/// if it sets `renew_daily`, and once the shared session that it asks for has been permitted.
+/// Returns whether a registration replaces the open session of its run. It does so once the shared
+/// session that it asks for has been permitted.
 ///
-/// Ending a session cancels its approvals, so the renewal waits while a call is pending. It waits
-/// for at most one more day, because a busy session might always have such a call.
+/// Ending a session cancels its approvals, so the renewal waits while a call is pending.
 pub(crate) fn needs_renewal(
     rows: &(impl Rows + ?Sized),
     register: &Register,
     session: &Session,
-    now: Timestamp,
 ) -> Result<bool, Fault> {
     // A renewal would end the session's descendants, which can take several commands.
-    if !(register.renew_daily || register.shared_session)
+    if !register.shared_session
         || session.ended_at.is_some()
         || session.children.is_some()
+        || !session.waiting.is_empty()
     {
         return Ok(false);
-    }
-    let day = |time: Timestamp| time.nanos().checked_div(DAY.nanos());
-    if !session.waiting.is_empty() {
-        return Ok(register.renew_daily && day(session.opened_at.plus(DAY)) < day(now));
-    }
-    if register.renew_daily && day(session.opened_at) < day(now) {
-        return Ok(true);
     }
     let path = GuardPath::for_session(rows, session)?;
     Ok(!path.is_shared() && shared_by(rows, register, &path)?.is_some())

@@ -295,13 +295,6 @@ tests:
       - {series: 'haltgate_rate_limited_total{limit="calls",cluster="good"}', values: 0+500x20}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateLimitRefusesRequests",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  - name: HaltgateProxyForwardsWithoutVerdicts
-    interval: 1m
-    input_series:
-      - {series: 'haltgate_proxy_outage_forwarding{cluster="bad"}', values: 1x5}
-      - {series: 'haltgate_proxy_outage_forwarding{cluster="good"}', values: 0x4 1}
-    promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateProxyForwardsWithoutVerdicts",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateApiKeysExpiring
     interval: 1m
     input_series:

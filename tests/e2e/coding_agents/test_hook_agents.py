@@ -341,6 +341,11 @@ def test_invalid_events_block_the_tool_in_every_agent(chat: Conversation) -> Non
     assert chat.send(unrelated).decision == "pass"
 
 
+def test_empty_session_id_blocks_the_tool(chat: Conversation) -> None:
+    chat.id = ""
+    assert chat.send(chat.before("read")).decision == "deny"
+
+
 @pytest.mark.parametrize("mebibytes", [1, 64])
 def test_oversized_call_is_blocked(chat: Conversation, mebibytes: int) -> None:
     reply = chat.call("write", {"text": "x" * (mebibytes << 20)})

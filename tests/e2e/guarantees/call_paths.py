@@ -330,11 +330,6 @@ class Hook(CallPath):
         return process.returncode == 0 and b'"deny"' not in process.stdout
 
 
-class HttpHook(Hook):
-    def passes(self, event: dict[str, Any]) -> bool:
-        return '"deny"' not in json.dumps(self.post("/v1/hooks/claude-code", event))
-
-
 class Sidecar(CallPath):
     def connect(self) -> None:
         started = sidecar_process.start(
@@ -355,42 +350,6 @@ class Sidecar(CallPath):
 
     def call(self, id: str, tool: str) -> dict[str, Any]:
         return {"session_id": RUN, "request_id": id, "tool_name": tool, "parameters": {"id": id}}
-
-
-class LiteLlm(CallPath):
-    def run(self, id: str, tool: str = "pay") -> bool:
-        return self.forwards(id, [tool], "0s")
-
-    def report(self, id: str) -> None:
-        """Does nothing, because the guardrail settles the calls that it forwards."""
-
-    def prepare(self) -> Start:
-        response = self.services.threads.submit(self.forwards, "prepared", ["pay", "mail"], "50s")
-        until(self.approvals)
-        return lambda: self.finish(response, "approve")
-
-    def forwards(self, id: str, tools: list[str], timeout: str) -> bool:
-        calls = [{"function": {"name": tool, "arguments": arguments(id)}} for tool in tools]
-        headers = {"x-litellm-trace-id": RUN}
-        body = {"input_type": "response", "tool_calls": calls, "request_headers": headers}
-        response = self.post(f"/beta/litellm_basic_guardrail_api?wait={timeout}", body)
-        return bool(response.get("action") == "NONE")
-
-
-class AuthZen(CallPath):
-    def run(self, id: str, tool: str = "pay") -> bool:
-        body = {
-            "subject": {"type": "agent", "id": self.name},
-            "action": {"name": "use"},
-            "resource": {"type": "tool", "id": tool},
-            "context": {"id": id},
-        }
-        headers = {"authorization": f"Bearer {self.key}", "x_request_id": id}
-        response = self.node.request("/access/v1/evaluation", body, **headers)
-        return bool(response.body.get("decision"))
-
-    def report(self, id: str) -> None:
-        """Does nothing, because AuthZEN has no reports."""
 
 
 def arguments(id: str) -> str:

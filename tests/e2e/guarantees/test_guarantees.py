@@ -7,11 +7,9 @@ The row for the emergency stop is in `test_emergency_stop.py`.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from http.client import HTTPSConnection
 from pathlib import Path
 
 import pytest
@@ -25,7 +23,7 @@ from e2e.guarantees import call_paths as paths
 from e2e.guarantees.call_paths import CallPath, Services
 from e2e.guarantees.credentials import Jwt, PersonalKey, combine, delete_issuer, trust_issuer
 
-pytestmark = pytest.mark.starts_first
+pytestmark = pytest.mark.suite("guarantees")
 
 
 Action = Callable[[CallPath], object]
@@ -116,8 +114,8 @@ def reconciled_call_does_not_start(path: CallPath) -> None:
 
 
 def one_execution_per_allow(path: CallPath) -> None:
-    # These paths cannot trust the IDs that a model gives its calls, so a repeat needs a new ALLOW.
-    is_new_call = isinstance(path, (paths.LlmProxy, paths.LiteLlm))
+    # The proxy cannot trust the IDs that a model gives its calls, so a repeat needs a new ALLOW.
+    is_new_call = isinstance(path, paths.LlmProxy)
     path.track_spend()
     started = path.run_twice()
     assert started == [True, is_new_call]
@@ -222,21 +220,13 @@ PATHS: dict[str, type[CallPath]] = {
     "llm_proxy": paths.LlmProxy,
     "mcp_proxy": paths.McpProxy,
     "hook": paths.Hook,
-    "http_hook": paths.HttpHook,
     "sidecar": paths.Sidecar,
-    "litellm": paths.LiteLlm,
-    "authzen": paths.AuthZen,
     **ISSUER_PATHS,
 }
 NOT_APPLICABLE = {
-    **{
-        (guarantee, path): "this stops an allowed call, and the path starts the tool at its ALLOW"
-        for guarantee in ("abort", "reconciliation")
-        for path in ("grpc", "http", "hook", "http_hook", "sidecar", "authzen")
-    },
-    ("late_report", "litellm"): "the guardrail settles each call before it runs",
-    ("late_report", "authzen"): "AuthZEN has no reports",
-    ("one_charge", "authzen"): "AuthZEN has no reports, and `one_execution` checks the hold",
+    (guarantee, path): "this stops an allowed call, and the path starts the tool at its ALLOW"
+    for guarantee in ("abort", "reconciliation")
+    for path in ("grpc", "http", "hook", "sidecar")
 }
 
 
@@ -320,17 +310,3 @@ def test_report_survives_a_restart_of_the_sidecar(services: Services, tmp_path: 
             assert path.sidecar.http("/post_exec", report)["status"] == status
         assert [float(amount) for amount in path.balance()] == [0.5, 0]
         assert not path.tracked_calls()
-
-
-def test_calls_are_free_if_litellm_hangs_up(services: Services, tmp_path: Path) -> None:
-    with ExitStack() as cleanup:
-        path = paths.LiteLlm(services, cleanup, tmp_path)
-        path.track_spend()
-        calls = [{"function": {"name": tool}} for tool in ("pay", "mail")]
-        body = json.dumps({"input_type": "response", "tool_calls": calls})
-        headers = {"authorization": f"Bearer {path.key}"}
-        connection = HTTPSConnection(path.node.info["https"], context=path.node.tls)
-        connection.request("POST", "/beta/litellm_basic_guardrail_api?wait=50s", body, headers)
-        until(path.approvals)
-        connection.close()
-        until(lambda: not any(path.balance()))

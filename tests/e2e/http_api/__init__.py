@@ -1,1 +1,1 @@
-"""Tests of the HTTP API and its protocol adapters."""
+"""Tests of the HTTP API."""

@@ -302,7 +302,7 @@ def attacks(holder: Holder, run: str, rng: random.Random) -> list[Callable[[], o
         lambda: post("/v1/calls/outcome", {"session_key": run, "call": call, **report()}),
         lambda: post(f"{session}/heartbeat", {"renew_holds": [call]}),
         lambda: post(f"{session}/end", {}),
-        lambda: post("/v1/sessions", {"session_key": run, "renew_daily": True}),
+        lambda: post("/v1/sessions", {"session_key": run, "shared_session": True}),
         lambda: post("/v1/sessions", {"session_key": run, "limits": {"budget_usd": 0.000001}}),
         lambda: post("/v1/tickets/redeem", {"ticket": call}),
         lambda: post(session, None),

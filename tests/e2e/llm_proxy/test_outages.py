@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import itertools
-import json
 import resource
 import signal
 import socket
 import subprocess
 import threading
-import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from decimal import Decimal
 from http.client import HTTPResponse
@@ -27,7 +23,6 @@ from e2e.llm_proxy.network_link import NetworkLink
 
 pytestmark = pytest.mark.suite("proxy")
 
-FORWARDING = 'shadow_outage_timeout = "5m"\n'
 APPROVAL_GUARD = """
 prices.default_cost_usd = 0
 
@@ -55,16 +50,6 @@ class Site:
         arguments = self.link.urls, self.cluster.ca, self.server.url, settings
         proxy = self.stack.enter_context(ProxyProcess(*arguments, open_files))
         self.stack.callback(lambda: print(proxy.log.read_text()))
-        return proxy
-
-    def shadow(self, state: str, scope: str = "org/acme", *options: str) -> None:
-        self.cluster.cli("guard", "shadow", state, scope, REASON, *options)
-
-    def proxy_with_permit(self, settings: str = FORWARDING) -> ProxyProcess:
-        self.shadow("on")
-        proxy = self.proxy(settings)
-        assert proxy.send(self.key, *CHAT)[0] == 200
-        until(lambda: metric(proxy, "outage_permits") == 1)
         return proxy
 
     def open_stream(self, proxy: ProxyProcess) -> tuple[HTTPResponse, threading.Event]:
@@ -114,129 +99,13 @@ def metric(proxy: ProxyProcess, name: str) -> float:
     return float(text.split(f"\nhaltgate_proxy_{name} ")[1].split()[0])
 
 
-@pytest.mark.parametrize(
-    ("nodes", "fault", "seconds"),
-    [(3, "SIGKILL", 60), (3, "SIGSTOP", 12), (2, "SIGTERM", 12), (2, "SIGSTOP", 12)],
-)
-def test_no_request_fails_during_an_outage(
-    site: Site, nodes: int, fault: str, seconds: int
-) -> None:
-    proxy, done = site.proxy_with_permit(), threading.Event()
-    stream, gate = site.open_stream(proxy)
-    site.server.script = lambda _: Reply("Reading.", [ToolCall("read")], delay=0.2)
-
-    def converse(client: int) -> None:
-        for number in itertools.takewhile(lambda _: not done.is_set(), itertools.count()):
-            request = model_request("chat", stream=number % 2 == 0)
-            status, body = proxy.send(site.key, *request, f"run-{client}-{number // 3}")
-            assert status == 200 and '"read"' in body and '"error"' not in body, body
-
-    with ThreadPoolExecutor() as pool:
-        clients = pool.map(converse, range(3))
-        try:
-            site.server.wait_until(lambda: site.server.bill.requests > 10)
-            for process in site.cluster.nodes[:nodes]:
-                process.send_signal(signal.Signals[fault])
-            time.sleep(seconds)  # The length of the outage is the test's input.
-            assert metric(proxy, "outage_requests_total") > 0
-            assert proxy.send("", "/readyz")[0] == 200
-            site.restart_nodes()
-            until(lambda: not metric(proxy, 'limit_used{limit="outage_backlog"}'))
-        finally:
-            done.set()
-        list(clients)
-    gate.set()
-    assert "[DONE]" in read_rest(stream)
-    site.assert_bill_is_charged(proxy)
-
-
-def test_everyone_else_fails_closed(site: Site) -> None:
-    cluster, proxy, plain = site.cluster, site.proxy(FORWARDING), site.proxy()
-    in_shadow = ["permitted", "halted", "revoked", "ended", "own-budget", "own-rule", "unseen"]
-    keys = {name: issue_key(cluster, name) for name in [*in_shadow, "enforced", "tenant"]}
-    agent, own = "org/acme/agent/{}".format, "--owner=organization"
-    for name in in_shadow:
-        site.shadow("on", agent(name))
-    site.shadow("on", agent("tenant"), own)
-    for name in keys.keys() - {"unseen"}:
-        assert proxy.send(keys[name], *CHAT)[0] == 200
-    key = keys.pop("permitted")
-    # The proxy with the setting never sees these runs before the outage.
-    for run in "pause", "terminate":
-        assert plain.send(key, *CHAT, run)[0] == 200
-        cluster.cli("session", run, run, REASON)
-    assert plain.send(key, *CHAT, "halt")[0] == 200
-    cluster.cli("kill", "engage", "session/halt", REASON)
-    until(lambda: metric(proxy, "outage_permits") == len(in_shadow) - 1)
-    cluster.cli("kill", "engage", agent("halted"), REASON)
-    cluster.cli("access", "api-key", "revoke", keys["revoked"].split("_")[1], REASON)
-    cluster.cli("budget", "set", "own", "1", "--org=acme", "--where=agent=own-budget", own)
-    rule = cluster.directory / "rule.toml"
-    rule.write_text('[[rules]]\nid = "keep"\ntools = ["delete"]\neffect = "deny"')
-    cluster.cli("guard", "set", agent("own-rule"), str(rule), own)
-    site.shadow("off", agent("ended"))
-    until(lambda: metric(proxy, "outage_permits") == 1)
-
-    cluster.local.kill_all()
-    path, body = model_request("chat")
-    del body["max_tokens"]
-    assert proxy.send(key, path, body)[0] == 200
-    assert site.server.requests[-1].body == body
-    cases = {name: (proxy, other, "") for name, other in keys.items()}
-    cases |= {run: (proxy, key, run) for run in ("pause", "terminate", "halt")}
-    cases |= {"no setting": (plain, key, ""), "wrong secret": (proxy, key[:-8] + "A" * 8, "")}
-    with ThreadPoolExecutor(len(cases)) as pool:
-        statuses = pool.map(lambda case: case[0].send(case[1], *CHAT, case[2])[0], cases.values())
-        assert dict(zip(cases, statuses, strict=True)) == dict.fromkeys(cases, 503)
-
-
-def test_forwarding_ends_after_its_timeout(site: Site) -> None:
-    proxy = site.proxy_with_permit('shadow_outage_timeout = "10s"')
-    site.cluster.local.kill_all()
-    stream, _ = site.open_stream(proxy)
-    assert "daemon_unavailable" in read_rest(stream)
-    assert proxy.send(site.key, *CHAT)[0] == proxy.send("", "/readyz")[0] == 503
-
-
-def test_emergency_stop_ends_the_forwarding(site: Site) -> None:
-    proxy, local = site.proxy_with_permit(), site.cluster.local
-    for node in 2, 3:
-        local.stop(node, signal.SIGKILL)
-    stream, _ = site.open_stream(proxy)
-    stop = site.command("kill", "emergency-stop", "--config", local.nodes[1]["config"])
-    assert stop.wait() == 0, stop.communicate()
-    assert '"error"' in read_rest(stream)
-    local.kill_all()
-    assert proxy.send(site.key, *CHAT)[0] == 503
-
-
-def test_new_leader_names_a_partitioned_proxy_and_charges_its_usage(site: Site) -> None:
-    cluster, proxy = site.cluster, site.proxy_with_permit()
-    status = json.loads(site.command("status", "--output=json").communicate()[0].splitlines()[0])
-    (lease,) = status["outage_proxies"]
+def test_partitioned_proxy_fails_closed_even_in_shadow_mode(site: Site) -> None:
+    site.cluster.cli("guard", "shadow", "on", "org/acme", REASON)
+    proxy = site.proxy()
+    assert proxy.send(site.key, *CHAT)[0] == 200
     site.link.is_up = False
-    cluster.kill_leader()
-    for command in ["kill", "engage", "org/acme", REASON], ["status"]:
-        text = site.command(*command).communicate()[0]
-        assert f"{lease['instance']} ({lease['identity']}) has NOT confirmed" in text
-    assert proxy.send(site.key, *CHAT, "new-run")[0] == 200
-    site.shadow("off")
-    cluster.cli("access", "api-key", "revoke", site.key.split("_")[1], REASON)
-    site.link.is_up = True
-    until(lambda: not cluster.cli("kill", "engage", "org/acme", REASON)["unconfirmed_proxies"])
-    assert metric(proxy, "outage_permits") == 0
-    site.assert_bill_is_charged(proxy)
-    assert lease["instance"] not in site.command("status").communicate()[0]
-
-
-def test_proxy_that_stops_during_a_short_outage_is_not_named(site: Site) -> None:
-    proxy = site.proxy_with_permit()
-    site.cluster.local.kill_all()
-    proxy.process.terminate()
-    time.sleep(2)  # The length of the outage is the test's input.
-    site.restart_nodes()
-    assert proxy.process.wait(60) == 0
-    assert not site.cluster.cli("kill", "engage", "org/acme", REASON)["unconfirmed_proxies"]
+    assert proxy.send(site.key, *CHAT)[0] == proxy.send("", "/readyz")[0] == 503
+    assert site.server.bill.requests == 1
 
 
 def test_funded_stream_outlasts_a_lost_quorum_only_with_the_setting(site: Site) -> None:
@@ -302,12 +171,11 @@ def test_kill_engage_keeps_trying_until_it_succeeds_or_is_interrupted(site: Site
 @pytest.mark.parametrize("site", [0.26], indirect=True)
 def test_cluster_in_another_region_is_not_an_outage(site: Site) -> None:
     assert site.proxy().send("", "/readyz")[0] == 200
-    proxy = site.proxy_with_permit()
+    proxy = site.proxy()
     stream, _ = site.open_stream(proxy)
     assert {proxy.send(site.key, *CHAT, f"run-{number}")[0] for number in range(5)} == {200}
     site.cluster.cli("kill", "engage", "org/acme", REASON)
     assert "run_halted" in read_rest(stream)
-    assert metric(proxy, "outage_requests_total") == 0
 
 
 def test_heaviest_key_is_refused_first_and_idle_connections_make_room(site: Site) -> None:

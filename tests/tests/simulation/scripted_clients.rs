@@ -455,7 +455,6 @@ fn registration(client: &mut Client, organization: &OrganizationId, agent: &Agen
         guard: None,
         session_key: None,
         shared_session: false,
-        renew_daily: false,
         limits: None,
         software: None,
         attribution: None,

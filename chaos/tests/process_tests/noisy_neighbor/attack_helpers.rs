@@ -17,10 +17,10 @@ use chaos::grpc_requests::search_call;
 use futures::future::join_all;
 use haltgate_client::{Registration, request_id};
 use haltgate_http_client::HttpClient;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::rpc::Rpc;
 use rustls::crypto::{CryptoProvider, SupportedKxGroup, ring};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -189,8 +189,9 @@ pub async fn unread_streams(cluster: Arc<Cluster>, node: usize) {
         streams.spawn(async move {
             loop {
                 let session = session.clone();
-                let requests = futures::stream::iter((1..).map(move |number| search_call(&session, number)));
-                let opened = client.pre_exec_stream(requests).await;
+                let calls = (1..).map(move |number| search_call(&session, number));
+                let requests = futures::stream::iter(calls.map(chaos::grpc_requests::multiplexed));
+                let opened = client.multiplex(requests).await;
                 if let Ok(responses) = opened {
                     tokio::time::sleep(WINDOW * 2).await;
                     drop(responses);
@@ -323,7 +324,7 @@ pub async fn large_guards(cluster: Arc<Cluster>, node: usize) {
 pub async fn halt_flood(cluster: Arc<Cluster>, node: usize) {
     let session = open_session(&cluster, node, "agent", "acme").await;
     let channel = cluster.pool_on(node, "hostile").channel();
-    let reason = "x".repeat(haltgate_wire::admin::REASON_BYTES_MAX);
+    let reason = "x".repeat(haltgate_conversions::admin::REASON_BYTES_MAX);
     let halting = repeat_forever(32, |number| {
         let halt = admin::HaltsEngageRequest {
             request_id: request_id(),

@@ -16,21 +16,20 @@ use std::time::Duration;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::{error_detail, request_id};
-use haltgate_local_node::local_node;
+use haltgate_connection::local_node;
 use haltgate_state_machine::Scope;
-use haltgate_terminal::ExitStatus;
+use haltgate_terminal::{ExitStatus, CliError};
 use haltgate_terminal::output::{self, Style};
-use haltgate_wire::admin::halt_text::{
-    RUN_STOP_LIMIT, confirmation_status, describe_mode, describe_proxy, engaged_messages, has_confirmed,
+use haltgate_protocol::admin::halt_text::{
+    RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed,
     mode_name, not_confirmed, released_messages,
 };
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::HaltMode;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::HaltMode;
 use serde_json::{Value, json};
 use tonic::Status;
 
 use crate::args::{EngageKill, Kill, KillMode, Output, ReleaseKill};
-use crate::error::CliError;
 use crate::lookup::{self, Among};
 use crate::results;
 
@@ -92,11 +91,10 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         log_index: response.log_index,
         epoch: response.halt_epoch,
         awaits_second_user: false,
-        unconfirmed_proxies: &response.unconfirmed_proxies,
         extra_fields: json!({
             "mode": mode_name(active_mode), "requested_mode": mode_name(requested), "until_ns": until_ns,
             "already_engaged": response.already_engaged, "scope_not_found": response.scope_not_found,
-            "unconfirmed_proxies": proxy_names(&response), "open_prompts": prompts,
+            "open_prompts": prompts,
         }),
     };
     if response.scope_not_found {
@@ -147,8 +145,7 @@ async fn keep_trying<T, F: Future<Output = Result<T, CliError>>>(
         tokio::time::sleep(SLOW_ENGAGE).await;
         output::warning(&format!(
             "{cluster} has NOT confirmed the halt yet, so agents may still be running; this command keeps \
-             trying until you interrupt it with Ctrl+C. If any proxies have `shadow_outage_timeout`, block their \
-             access to the providers"
+             trying until you interrupt it with Ctrl+C"
         ));
         std::future::pending().await
     };
@@ -160,14 +157,6 @@ async fn keep_trying<T, F: Future<Output = Result<T, CliError>>>(
                 .with_hint("assume that the kill switch is NOT engaged, and repeat this command"))
         }
     }
-}
-
-fn proxy_names(response: &admin::HaltsEngageResponse) -> Vec<&str> {
-    response
-        .unconfirmed_proxies
-        .iter()
-        .map(|proxy| proxy.instance.as_str())
-        .collect()
 }
 
 /// Warns that a halt of everything on this machine does not reach the nodes that the SDKs start.
@@ -254,7 +243,6 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
         log_index: response.log_index,
         epoch: response.halt_epoch,
         awaits_second_user: needs_second_approver,
-        unconfirmed_proxies: &[],
         extra_fields: json!({
             "needs_second_approver": needs_second_approver, "still_halted_by": response.still_halted_by,
         }),
@@ -419,8 +407,6 @@ struct Change<'a> {
     epoch: u64,
     /// Whether the release still needs a second person, so the nodes have nothing to confirm.
     awaits_second_user: bool,
-    /// The proxies that may still be forwarding requests.
-    unconfirmed_proxies: &'a [admin::ProxyLease],
     /// Additional fields for the JSON output.
     extra_fields: Value,
 }
@@ -433,7 +419,7 @@ fn report(output: Output, change: Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
     if output == Output::Json {
         let mut value = json!({
             "scope": scope, "engaged": change.engaged, "log_index": log_index, "halt_epoch": epoch,
-            "confirmed_by_all": all_confirmed && change.unconfirmed_proxies.is_empty(),
+            "confirmed_by_all": all_confirmed,
             "nodes": nodes.iter().map(|node| json!({
                 "node": node.node_id, "applied_epoch": node.applied_epoch, "reachable": node.reachable,
                 "confirmed": confirmed(node),
@@ -443,10 +429,6 @@ fn report(output: Output, change: Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
         return output::outln!("{value}");
     }
     let (style, message) = match (all_confirmed, change.messages) {
-        (true, _) if !change.unconfirmed_proxies.is_empty() => (
-            Style::Bad,
-            "engaged, but not every proxy has confirmed".to_owned(),
-        ),
         (true, [everywhere, _]) => (Style::Good, everywhere),
         (false, [_, partial]) if change.engaged => (Style::Bad, partial),
         (false, [_, partial]) => (Style::Good, partial),
@@ -455,14 +437,6 @@ fn report(output: Output, change: Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
     output::headline(style, &line);
     for node in nodes.iter().filter(|_| !change.awaits_second_user) {
         output::outln!("  node {}: {}", node.node_id, confirmation_status(node, epoch));
-    }
-    for proxy in change.unconfirmed_proxies {
-        output::outln!("  proxy {}", output::one_line(&describe_proxy(proxy)));
-    }
-    if !change.unconfirmed_proxies.is_empty() {
-        output::hint(
-            "check them again with `haltgate status`; to stop them now, block their access to the providers",
-        );
     }
 }
 
@@ -495,7 +469,7 @@ fn halt_json(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
         "scope": halt.scope, "mode": mode_name(halt.mode()),
         "reason": halt.reason, "incident_id": halt.incident_id, "engaged_by": halt.engaged_by,
         "engaged_at_ns": halt.engaged_at_ns, "epoch": halt.epoch,
-        "integrity": haltgate_wire::admin::detector::integrity_name(halt.integrity()),
+        "integrity": haltgate_conversions::admin::detector::integrity_name(halt.integrity()),
         "history": halt.history.iter().map(|event| json!({
             "engaged": event.engaged, "reason": event.reason, "by": event.by, "at_ns": event.at_ns,
             "epoch": event.epoch, "incident_id": event.incident_id,

@@ -8,8 +8,7 @@ use haltgate_decision::OrganizationId;
 use haltgate_state_machine::Command;
 use haltgate_store::injected_bug;
 use prost::bytes::Bytes;
-
-use crate::quota::QuotaKey;
+use haltgate_limits::QuotaKey;
 
 /// An encoded command, with the properties that determine how it is queued and retried.
 #[derive(Debug, Clone)]
@@ -37,9 +36,7 @@ impl EncodedCommand {
             bytes: haltgate_state_machine::row::bytes(command).into(),
             organization: organization.cloned(),
             sender: match command {
-                Command::PostExec(_) | Command::ChargeOutageUsage(_) | Command::RenewProxyLease(_) => {
-                    sender.map(QuotaKey::reserved)
-                }
+                Command::PostExec(_) => sender.map(QuotaKey::reserved),
                 _ => sender,
             },
             is_final_report: matches!(command, Command::PostExec(report) if !report.partial),

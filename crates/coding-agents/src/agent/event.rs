@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_http_api::hook::parse_object;
+use haltgate_http_api::parse_object;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;

@@ -7,9 +7,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use haltgate_http_api::hook::{CLAUDE_CODE_EVENTS, Event, permission_decision};
 use haltgate_http_client::roots_at;
-use haltgate_local_node::agent_connection::variable;
+use haltgate_connection::agent_connection::variable;
 use haltgate_model_api::{Family, Provider};
 use haltgate_proxy::Proxy;
 use haltgate_terminal::output;
@@ -29,6 +28,7 @@ use crate::settings::shell::quote;
 use crate::settings::{
     Level, NODE_CA_VARIABLE, SettingsError, SettingsFiles, directory, json_files, read, repository_root,
 };
+use crate::tool_event::{CLAUDE_CODE_EVENTS, Event, permission_decision};
 
 const MANAGED_DIR: &str = if cfg!(target_os = "macos") {
     "/Library/Application Support/ClaudeCode"
@@ -166,10 +166,6 @@ impl CodingAgent for ClaudeCode {
         }
     }
 
-    fn http_hook_path(&self) -> Option<&'static str> {
-        Some("/v1/hooks/claude-code")
-    }
-
     fn blocks_on_failure(&self, handler: &Value) -> bool {
         has_on_failure_block(handler)
     }
@@ -179,7 +175,7 @@ impl CodingAgent for ClaudeCode {
     }
 
     fn fail_closed_repair(&self, file: &Path, handler: &Value) -> Option<String> {
-        const JQ_FILTER: &str = r#"(.hooks.PreToolUse[].hooks[] | select(tostring | test("hooks?[ /]claude-code"))).onFailure = "block""#;
+        const JQ_FILTER: &str = r#"(.hooks.PreToolUse[].hooks[] | select(tostring | test("hook claude-code"))).onFailure = "block""#;
         let file = quote(&file.to_string_lossy());
         (!has_on_failure_block(handler))
             .then(|| format!("jq '{JQ_FILTER}' {file} > {file}.new && mv {file}.new {file}"))

@@ -6,8 +6,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use haltgate_http_api::hook::{Event, permission_decision};
-use haltgate_local_node::agent_connection::variable;
+use haltgate_connection::agent_connection::variable;
 use haltgate_model_api::Family;
 use haltgate_proxy::Proxy;
 use serde_json::{Value, json};
@@ -27,6 +26,7 @@ use crate::settings::options::{has_flag, option_values};
 use crate::settings::{
     Level, SettingsError, SettingsFiles, directory, invalid_file, project_dirs, repository_root,
 };
+use crate::tool_event::{Event, permission_decision};
 
 /// The provider that replaces the built-in one, which tries WebSocket connections for several
 /// seconds and cannot be reconfigured.

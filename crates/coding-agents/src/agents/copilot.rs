@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use haltgate_http_api::hook::{Event, Phase, parse_object, reject_unknown_tool_event};
-use haltgate_local_node::agent_connection::variable;
+use haltgate_http_api::parse_object;
+use haltgate_connection::agent_connection::variable;
 use haltgate_model_api::Family;
 use haltgate_terminal::output;
-use haltgate_wire::ValidationError;
+use haltgate_protocol::ValidationError;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
@@ -24,6 +24,7 @@ use crate::settings::mcp::McpSettings;
 use crate::settings::{
     Level, SettingsError, SettingsFiles, directory, json_files, project_dirs, repository_root,
 };
+use crate::tool_event::{Event, Phase, reject_unknown_tool_event};
 
 const HOOK_FILE_VERSION: u32 = 1;
 /// The directory of the hooks that users cannot turn off.

@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use haltgate_http_api::hook::Event;
-use haltgate_local_node::agent_connection::variable;
+use haltgate_connection::agent_connection::variable;
 use haltgate_terminal::output;
 use serde_json::{Value, json};
 
@@ -20,6 +19,7 @@ use crate::settings::handlers::Handler;
 use crate::settings::json::{Syntax, merge};
 use crate::settings::mcp::McpSettings;
 use crate::settings::{Level, SettingsError, SettingsFiles, directory, read};
+use crate::tool_event::Event;
 
 const SYSTEM_FILE: &str = if cfg!(target_os = "macos") {
     "/Library/Application Support/GeminiCli/settings.json"

@@ -10,8 +10,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use haltgate_http_api::hook::Event;
-use haltgate_local_node::agent_connection::variable;
+use haltgate_connection::agent_connection::variable;
 use haltgate_model_api::Family;
 use haltgate_proxy::Proxy;
 use haltgate_terminal::output;
@@ -26,6 +25,7 @@ use crate::settings::json::{Syntax, items, merge, parse};
 use crate::settings::mcp::McpSettings;
 use crate::settings::options::has_flag;
 use crate::settings::{Level, SettingsError, SettingsFiles, directory, project_dirs, read, repository_root};
+use crate::tool_event::Event;
 
 const MANAGED_DIR: &str = if cfg!(target_os = "macos") {
     "/Library/Application Support/opencode"

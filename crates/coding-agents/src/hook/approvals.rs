@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_decision::denial_text::approval_notice;
-use haltgate_http_api::hook::{Decision, explain, stops_turn};
-use haltgate_local_node::agent_connection::variable;
-use haltgate_local_node::files::{ProcessFile, open_if_locked};
-use haltgate_local_node::local_node::state_dir;
+use haltgate_http_api::{Decision, explain};
+use haltgate_connection::agent_connection::variable;
+use haltgate_connection::files::{ProcessFile, open_if_locked};
+use haltgate_connection::local_node::state_dir;
 use haltgate_terminal::output;
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1::ApprovalStatus;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1::ApprovalStatus;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
@@ -29,6 +29,7 @@ use super::replies::Reply;
 use super::running_calls::{self, RunningCall};
 use super::{HookCall, Options};
 use crate::agent::SafePrompt;
+use crate::tool_event::stops_turn;
 
 /// The longest wait between two requests. Each request resumes the session, which would otherwise
 /// become stale after 90 seconds.
@@ -187,7 +188,7 @@ impl HookCall<'_> {
         }
         // The tool runs as soon as the user confirms the prompt, which would bypass the approvers
         // that a level requires.
-        self.needs_level_approvers = approval.required_approvers().is_some();
+        self.needs_level_approvers = approval.ballot.as_ref().is_some_and(|ballot| !ballot.requirements.is_empty());
         let prompt = OpenPrompt::new(
             self.options.agent.0,
             &self.input,

@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
-use haltgate_http_api::hook::{Event, Phase, parse_object};
-use haltgate_wire::ValidationError;
+use haltgate_http_api::parse_object;
+use haltgate_protocol::ValidationError;
 
 use crate::agent::{AgentFields, AgentRef};
 use crate::agents;
 use crate::settings::handlers::handlers;
 use crate::settings::read;
+use crate::tool_event::{Event, Phase};
 
 /// An event about a tool call, in the form that all coding agents have in common.
 pub struct Input {

@@ -1,10 +1,10 @@
 //! The hook's replies (docs/reference/hooks.md).
 
-use haltgate_http_api::hook::{end_turn, error_message};
 use haltgate_terminal::output;
 use serde_json::{Value, json};
 
 use crate::agent::{AgentRef, BLOCK_STATUS};
+use crate::tool_event::{end_turn, error_message};
 
 /// The answer to an event. A `message` is for the model, and a `notice` is for the user.
 #[derive(Debug, PartialEq, Eq)]

@@ -11,17 +11,17 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use haltgate_decision::Digest;
-use haltgate_http_api::hook::Event;
-use haltgate_local_node::files::create_private_dir;
-use haltgate_local_node::local_node::state_dir;
+use haltgate_connection::files::create_private_dir;
+use haltgate_connection::local_node::state_dir;
 use haltgate_terminal::file_error;
-use haltgate_wire::proto::shackle::v1::MachineFacts;
+use haltgate_protocol::proto::shackle::v1::MachineFacts;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::error::HookError;
 use super::open_prompts::OpenPrompt;
+use crate::tool_event::Event;
 
 /// The directory of the files, within the state directory.
 const CALLS_DIR: &str = "hook-calls";

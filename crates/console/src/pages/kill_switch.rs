@@ -7,16 +7,16 @@ pub mod picker;
 
 use axum::response::Response;
 use futures::FutureExt as _;
-use haltgate_wire::admin::detector::integrity_name;
-use haltgate_wire::admin::halt_text::{
-    RUN_STOP_LIMIT, confirmation_status, describe_mode, describe_proxy, engaged_messages, has_confirmed,
+use haltgate_conversions::admin::detector::integrity_name;
+use haltgate_protocol::admin::halt_text::{
+    RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed,
     not_confirmed, released_messages, unreachable_message,
 };
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::HaltMode;
-use haltgate_wire::proto::shackle::v1::SessionStatus;
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::HaltMode;
+use haltgate_protocol::proto::shackle::v1::SessionStatus;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;
@@ -134,14 +134,6 @@ async fn engage(ctx: &PageContext, fields: &CsrfForm, draft: &Draft) -> Result<N
             draft.scope
         );
         return Ok(Notice::warning(message));
-    }
-    if !response.unconfirmed_proxies.is_empty() {
-        let proxies =
-            Vec::from_iter(response.unconfirmed_proxies.iter().map(describe_proxy)).join(". The proxy ");
-        return Ok(Notice::warning(format!(
-            "The kill switch for {} is engaged, but the proxy {proxies}.",
-            draft.scope
-        )));
     }
     Ok(match missing.is_empty() {
         true if draft.scope.starts_with("session/") || draft.scope.contains("/run/") => Notice::success(

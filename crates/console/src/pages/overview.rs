@@ -5,10 +5,9 @@
 
 use axum::response::Response;
 use futures::FutureExt as _;
-use haltgate_wire::RpcError;
-use haltgate_wire::admin::halt_text::describe_proxy;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::rpc::Rpc;
 use maud::{Markup, html};
 
 use crate::auth::PageContext;
@@ -24,7 +23,7 @@ use crate::pages::approvals;
 use crate::view::format::{counted, dollars, number, relative_time};
 use crate::view::table::{Column, table};
 use crate::view::url::url;
-use crate::view::widgets::{Tone, banner, card, empty_state, heading, or_unavailable, tile};
+use crate::view::widgets::{Tone, card, empty_state, heading, or_unavailable, tile};
 
 const REFRESH_INTERVAL_SECS: u8 = 30;
 /// The maximum number of budgets, of pending approvals and of blocks that the page lists.
@@ -62,7 +61,6 @@ async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError
     let description = format!("Activity {}. Days and hours are in UTC.", range.description());
     Ok(html! {
         (heading("Overview", description, range.picker(&url("/console"), &[])))
-        @if let Ok(blocked) = &blocked { (proxy_warning(&blocked.proxies)) }
         (shadow)
         div.tiles {
             @if let Ok(usage) = &usage { (usage.tiles(&search)) }
@@ -104,12 +102,6 @@ pub fn getting_started(range: TimeRange) -> Markup {
         ". To see the console with sample data, run " code { "haltgate demo --console" } "."
     };
     empty_state(&format!("No agent made a call {}", range.description()), hint)
-}
-
-/// Names the proxies that do not fail closed.
-fn proxy_warning(proxies: &[admin::ProxyLease]) -> Markup {
-    let lines = html! { @for proxy in proxies { "The proxy " (describe_proxy(proxy)) "." br; } };
-    html! { @if !proxies.is_empty() { (banner(Tone::Warning, lines)) } }
 }
 
 fn pending_tile(pending: &approvals::Pending) -> Markup {

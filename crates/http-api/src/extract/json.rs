@@ -8,16 +8,16 @@ use axum::extract::{FromRequest, Request};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use haltgate_wire::agent::PARAMS_BYTES_MAX;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use serde::de::{self, DeserializeOwned, Deserializer as _, Visitor};
 use serde_json::value::RawValue;
+use haltgate_decision::params::PARAMS_BYTES_MAX;
 
 use crate::extract::duplicate_keys;
 use crate::problem_details::Problem;
 
 /// The size limit of a request body. It is several times the limit for the arguments of a call,
-/// because the hook event that reports a file edit repeats the contents of the file.
+/// so that the error for oversized arguments can state their size.
 pub const BODY_BYTES_MAX: usize = 8 << 20;
 
 /// Extracts a body that must be a JSON object, and reports errors as problem details.
@@ -148,4 +148,17 @@ pub async fn check_encoding(request: Request, next: Next) -> Response {
 fn has_other_value(headers: &HeaderMap, name: &HeaderName, expected: &str) -> bool {
     let mut values = headers.get_all(name).iter();
     !values.all(|value| value.as_bytes().eq_ignore_ascii_case(expected.as_bytes()))
+}
+
+/// Parses a JSON object.
+///
+/// # Errors
+/// Fails if the text is not an object with the fields of `T`, or if it repeats a key.
+pub fn parse_object<T: DeserializeOwned>(json: &str) -> Result<T, ValidationError> {
+    // Serde would otherwise accept an array and assign its items to the fields by position.
+    if !json.trim_start().starts_with('{') {
+        return Err(ValidationError::new("body", "must be a JSON object"));
+    }
+    duplicate_keys::check(json.as_bytes())?;
+    serde_json::from_str(json).map_err(|error| ValidationError::new("body", error.to_string()))
 }

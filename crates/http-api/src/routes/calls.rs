@@ -14,14 +14,14 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::Path;
 use haltgate_decision::denial_text::{ALTERNATIVE_LABEL, omit_repeated_name};
-use haltgate_session::{Attempt, Step};
-use haltgate_wire::admin::approval::marked_params;
-use haltgate_wire::proto::shackle::v1 as proto;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_guarded_call::{Attempt, Step};
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout_at};
 use utoipa::ToSchema;
+use haltgate_protocol::agent::marked_params;
 
 use crate::extract::json::Body;
 use crate::extract::{Query, Wait};
@@ -294,7 +294,6 @@ impl Call {
         Run {
             session_key: take(&mut self.session_key),
             shared_session: take(&mut self.shared_session),
-            renew_daily: false,
             agent: take(&mut self.agent),
             team: take(&mut self.team),
             user: take(&mut self.user),
@@ -346,10 +345,7 @@ pub struct Decision {
     /// What the reason means for a client: `allowed`, `pending`, `stopped`, `exhausted`,
     /// `unaffordable`, `temporary`, `duplicate`, `forbidden` or `refused`.
     pub reason_class: String,
-    /// The attempt that received this decision.
-    #[serde(skip)]
-    pub attempt: Box<Attempt>,
-    /// The adapter's next step: run the call, wait or deny it.
+    /// The caller's next step: run the call, wait or deny it.
     #[serde(skip)]
     pub step: Step,
     /// A human-readable explanation. Its wording may change.
@@ -465,7 +461,7 @@ pub async fn decide(
     request: proto::PreExecRequest,
 ) -> Result<Decision, RpcError> {
     let deadline = Instant::now() + wait;
-    haltgate_wire::agent::check_params_size(&request.params_json)?;
+    haltgate_protocol::agent::check_params_size(&request.params_json)?;
     let mut attempt = Attempt::new(request);
     loop {
         let response = client.call(attempt.request().clone()).await?;
@@ -482,7 +478,7 @@ pub async fn decide(
             }
         }
         let approval = approval_details(client, &response).await?;
-        return Ok(to_decision(response, approval, attempt, step));
+        return Ok(to_decision(response, approval, &attempt, step));
     }
 }
 
@@ -579,7 +575,7 @@ pub fn explain(message: &str, reason: &str) -> String {
 fn to_decision(
     response: proto::PreExecResponse,
     approval: proto::WaitApprovalResponse,
-    attempt: Attempt,
+    attempt: &Attempt,
     step: Step,
 ) -> Decision {
     let is_model_call = attempt.request().model_call.is_some();
@@ -590,7 +586,6 @@ fn to_decision(
     Decision {
         verdict: verdict.as_str_name(),
         model_message: model_message(&response, &approval),
-        attempt: Box::new(attempt),
         step,
         reason: response.reason,
         reason_class: class.trim_start_matches("REASON_CLASS_").to_lowercase(),

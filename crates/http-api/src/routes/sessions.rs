@@ -6,15 +6,15 @@ use std::collections::{BTreeMap, HashMap};
 
 use axum::Json;
 use axum::extract::Path;
-use haltgate_wire::proto::shackle::v1 as proto;
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::{RpcError, ValidationError};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::extract::json::Body;
 use crate::json_types::{Amount, Count, Price, Uint64String, deserialize_unique_map, non_empty, time};
 use crate::problem_details::{Problem, ProblemDetails};
-use crate::rpc_client::{Caller, CallerClient};
+use crate::rpc_client::CallerClient;
 
 /// The settings of the session for one run of an agent.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, ToSchema)]
@@ -35,9 +35,6 @@ pub struct Run {
     /// a loop, and an approval request pauses only its own call. This has an effect only if a guard
     /// or the API key permits shared sessions.
     pub shared_session: bool,
-    /// Whether the session is replaced every UTC day. Only the protocol adapters set this.
-    #[serde(skip)]
-    pub renew_daily: bool,
     /// The name of one of the organization's guards to apply to the session.
     pub guard: String,
     /// Limits for this run, with the keys of a guard file, such as `{"budget_usd": 5}`. They can
@@ -124,7 +121,7 @@ pub struct Heartbeat {
 }
 
 // `max_items` above must be a literal, so check that it equals the limit.
-const _: () = assert!(haltgate_wire::agent::RENEWED_HOLDS_MAX == 256);
+const _: () = assert!(haltgate_protocol::agent::RENEWED_HOLDS_MAX == 256);
 
 /// The response to a heartbeat.
 #[derive(Debug, Serialize, ToSchema)]
@@ -155,7 +152,7 @@ pub async fn open_session(client: CallerClient, Body(run): Body<Run>) -> Result<
 
 /// Finds or opens the session for `session_key`. The key is required, because a retry would
 /// otherwise open a new session and count as a new call.
-pub async fn find_or_open(client: &impl Caller, run: Run) -> Result<String, RpcError> {
+pub async fn find_or_open(client: &CallerClient, run: Run) -> Result<String, RpcError> {
     if run.session_key.is_empty() {
         let message = "is required: choose a name for this run, such as run-42, and send it with every call";
         return Err(ValidationError::new("session_key", message).into());
@@ -166,7 +163,7 @@ pub async fn find_or_open(client: &impl Caller, run: Run) -> Result<String, RpcE
 /// Finds the latest session for `session_key`, in order to report the outcome of a call. This
 /// never opens a session, so it also works after the session has ended and while new sessions are
 /// refused.
-pub async fn find(client: &impl Caller, run: Run) -> Result<String, RpcError> {
+pub async fn find(client: &CallerClient, run: Run) -> Result<String, RpcError> {
     if run.session_key.is_empty() {
         let message = "is required: send the session_key that the call was made with";
         return Err(ValidationError::new("session_key", message).into());
@@ -182,7 +179,7 @@ pub async fn find(client: &impl Caller, run: Run) -> Result<String, RpcError> {
     Ok(client.call(lookup).await?.session_id)
 }
 
-async fn register(client: &impl Caller, run: Run, request_id: String) -> Result<String, RpcError> {
+async fn register(client: &CallerClient, run: Run, request_id: String) -> Result<String, RpcError> {
     let register = proto::RegisterRequest {
         agent_id: run.agent,
         team: run.team,
@@ -190,7 +187,6 @@ async fn register(client: &impl Caller, run: Run, request_id: String) -> Result<
         tags: run.tags,
         session_key: run.session_key,
         shared_session: run.shared_session,
-        renew_daily: run.renew_daily,
         guard_id: run.guard,
         limits: run.limits.map(|limits| *limits),
         framework: run.framework,
@@ -216,7 +212,7 @@ pub async fn get_session(
     };
     let state = client.call(request).await?;
     let has_balance = state.budget_initial_usd > 0.0;
-    let remaining = haltgate_wire::money::signed("budget", state.budget_remaining_usd)?;
+    let remaining = haltgate_protocol::money::signed("budget", state.budget_remaining_usd)?;
     Ok(Json(SessionState {
         status: state.status().as_str_name(),
         budget: has_balance.then_some(Amount(remaining)),

@@ -18,7 +18,7 @@ use std::time::Duration;
 use haltgate_client::Client;
 use haltgate_decision::Digest;
 use haltgate_model_api::EndedBy;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -187,7 +187,7 @@ impl HaltWatch {
                     } else if is_overdue {
                         tracing::warn!(
                             code = failure.code,
-                            "cannot watch for halts; cutting open requests that have no permit"
+                            "cannot watch for halts; cutting open requests"
                         );
                         group.report_loss(&Failure::lost_contact());
                     }
@@ -304,7 +304,7 @@ impl Group {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use haltgate_wire::proto::shackle::v1::{ControlKind, WatchControlResponse};
+    use haltgate_protocol::proto::shackle::v1::{ControlKind, WatchControlResponse};
 
     use super::Group;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use haltgate_client::{Attempt, Step};
 use haltgate_decision::NanoUsd;
 use haltgate_model_api::{CacheWrite, Grant, Usage};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use tokio::time::Instant;
 
@@ -16,8 +16,7 @@ use crate::cluster::backoff::Backoff;
 use crate::cluster::conversation::Conversation;
 use crate::cluster::halt_watch::HaltWatch;
 use crate::cluster::interrupts::Interrupts;
-use crate::cluster::outage::UnfundedCall;
-use crate::cluster::reports::{Report, Reporter};
+use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::{Session, Sessions};
 use crate::cluster::verdicts;
 use crate::failure::Failure;
@@ -43,8 +42,6 @@ pub struct Hold {
     pub has_fallback_price: bool,
     /// The tightest balance before this call.
     pub balance: Option<Box<sp::BalanceStatus>>,
-    /// Set if nothing is reserved, because the cluster was unreachable.
-    pub unfunded: Option<Arc<UnfundedCall>>,
     attempt: Attempt,
     ttl: Duration,
     created: Instant,
@@ -122,18 +119,7 @@ impl Holds<'_> {
         loop {
             interrupts.check()?;
             let timer = self.verdict_duration.start_timer();
-            let fallback = &interrupts.fallback;
-            let result = match verdicts::request_or_permit(&session, self.reporter, &attempt, fallback).await
-            {
-                Ok(result) => result,
-                Err(permit) => {
-                    timer.stop_and_discard();
-                    let unfunded = fallback.admit(&permit, model)?;
-                    interrupts.is_unfunded = true;
-                    return Ok(Hold::without_funds(session, attempt, unfunded));
-                }
-            };
-            fallback.observe(&session, &result);
+            let result = verdicts::request(&session, self.reporter, &attempt).await;
             timer.observe_duration();
             let failure = match result.map(|verdict| (attempt.on_response(&verdict), verdict)) {
                 Ok((Step::Run, verdict)) => {
@@ -151,7 +137,6 @@ impl Holds<'_> {
                             .iter()
                             .any(|warning| warning == "fallback_price"),
                         balance: verdict.balance.map(Box::new),
-                        unfunded: None,
                         attempt,
                         ttl: Duration::from_millis(verdict.hold_ttl_ms),
                         created: Instant::now(),
@@ -198,10 +183,7 @@ impl Holds<'_> {
                 }
                 _ if failure.needs_registration() && !has_registered => {
                     has_registered = true;
-                    session = interrupts
-                        .fallback
-                        .session(self.sessions, caller, Some(&session))
-                        .await?;
+                    session = self.sessions.get(caller, Some(&session)).await?;
                     // A session that an operator has terminated is not replaced.
                     if failure.code == "session_terminated" && session.id == call.session_id {
                         return Err(failure);
@@ -217,46 +199,8 @@ impl Holds<'_> {
 }
 
 impl Hold {
-    fn without_funds(session: Arc<Session>, attempt: Attempt, unfunded: UnfundedCall) -> Self {
-        let call = attempt.request().model_call.as_ref();
-        Self {
-            session,
-            grant: Grant {
-                max_output_tokens: call.map_or(0, |call| call.max_output_tokens),
-                input_tokens: None,
-                is_unlimited: true,
-            },
-            context_window: 0,
-            has_fallback_price: false,
-            balance: None,
-            unfunded: Some(Arc::new(unfunded)),
-            attempt,
-            ttl: Duration::ZERO,
-            created: Instant::now(),
-        }
-    }
-
-    /// Addresses a report from [`Self::used`] to the hold, or to the caller if nothing is held.
-    pub fn address(&self, mut report: sp::PostExecNotification) -> Report {
-        let Some(unfunded) = &self.unfunded else {
-            return Report::Call(Box::new(report));
-        };
-        let call = self.attempt.request();
-        (report.session_id, report.request_id) = (unfunded.run.clone(), haltgate_client::request_id());
-        let request = sp::ReportOutageUsageRequest {
-            caller: Some(unfunded.caller.clone()),
-            model: call.model.clone(),
-            tags: call.tags.clone(),
-            report: Some(report),
-        };
-        Report::Unfunded(Box::new(request), Arc::clone(unfunded))
-    }
-
     /// Renews the hold after each third of its lifetime, until the future is dropped.
     pub async fn renew(&self) -> Infallible {
-        if self.unfunded.is_some() {
-            return std::future::pending().await;
-        }
         let call = self.attempt.request();
         let heartbeat = sp::Heartbeat {
             session_id: self.session.id.clone(),

@@ -6,7 +6,6 @@ use hyper::StatusCode;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::halt_watch::StopSignal;
-use crate::cluster::outage::Fallback;
 use crate::failure::{DISCONNECTED, Failure};
 
 /// The events that can interrupt one request.
@@ -15,25 +14,16 @@ pub struct Interrupts {
     pub shutdown_deadline: CancellationToken,
     /// Set once the request has a session.
     pub stop: Option<StopSignal>,
-    pub fallback: Fallback,
-    /// Whether the request has no verdict, so that it lasts only as long as its permit.
-    pub is_unfunded: bool,
 }
 
 impl Interrupts {
     /// Runs `work` until the request is interrupted. If it already is, `work` does not start.
     pub async fn guard<T>(&mut self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         let stopped = async {
-            let failure = match &mut self.stop {
-                _ if self.is_unfunded => Failure::lost_contact().ended_by(EndedBy::Interruption),
+            match &mut self.stop {
                 Some(stop) => stop.stopped().await,
                 None => std::future::pending().await,
-            };
-            // A stop also withdraws the permit, so the request does not need its own watch.
-            if failure.is_outage() {
-                self.fallback.withdrawn().await;
             }
-            failure
         };
         tokio::select! {
             biased;
@@ -56,8 +46,6 @@ impl Interrupts {
             disconnected: CancellationToken::new(),
             shutdown_deadline: self.shutdown_deadline.clone(),
             stop: self.stop.take(),
-            fallback: self.fallback.clone(),
-            is_unfunded: self.is_unfunded,
         };
         let result = others.guard(work).await;
         self.stop = others.stop;
@@ -89,8 +77,6 @@ mod tests {
             disconnected: CancellationToken::new(),
             shutdown_deadline: CancellationToken::new(),
             stop: None,
-            fallback: Default::default(),
-            is_unfunded: false,
         };
         interrupts.disconnected.cancel();
         assert!(interrupts.guard_without_client(async { Ok(()) }).await.is_ok());

@@ -13,18 +13,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_client::{Client, Settlement};
-use haltgate_decision::NanoUsd;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use prometheus::IntCounter;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::Code;
 
 use crate::cluster::backoff::Backoff;
-use crate::cluster::outage::UnfundedCall;
 use crate::failure::Failure;
 
 /// How long a request waits for its report. The report is then retried in the background.
@@ -35,16 +32,6 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// The number of reports that may be waiting for a retry. Usage reports are exempt, so that a caller
 /// cannot displace them with tool results. The number of open holds bounds them.
 const RETRIES_MAX: usize = 8_192;
-/// The number of unfunded calls that are reported at once, so that a backlog does not overload a
-/// cluster that has just recovered.
-const BACKLOG_SENDERS_MAX: usize = 16;
-
-/// The outcome of a call.
-pub enum Report {
-    Call(Box<sp::PostExecNotification>),
-    /// The call keeps its place in the backlog until the report has been delivered.
-    Unfunded(Box<sp::ReportOutageUsageRequest>, Arc<UnfundedCall>),
-}
 
 /// Sends reports in tasks that a shutdown waits for.
 #[derive(Clone)]
@@ -52,9 +39,6 @@ pub struct Reporter {
     tasks: TaskTracker,
     shutdown_deadline: CancellationToken,
     retries: Arc<Semaphore>,
-    backlog_senders: Arc<Semaphore>,
-    /// Lets only one of those senders retry, because a node closes a connection with many resets.
-    backlog_retry: Arc<Semaphore>,
     lost_reports: IntCounter,
 }
 
@@ -64,8 +48,6 @@ impl Reporter {
             tasks,
             shutdown_deadline,
             retries: Arc::new(Semaphore::new(RETRIES_MAX)),
-            backlog_senders: Arc::new(Semaphore::new(BACKLOG_SENDERS_MAX)),
-            backlog_retry: Arc::new(Semaphore::new(1)),
             lost_reports,
         }
     }
@@ -75,15 +57,12 @@ impl Reporter {
     pub fn send_then<F: FnOnce(Option<Settlement>) + Send + 'static>(
         &self,
         client: &Client,
-        report: Report,
+        report: sp::PostExecNotification,
         then: F,
     ) -> impl Future<Output = ()> + use<F> {
         let (reporter, client) = (self.clone(), client.clone());
         let task = self.tasks.spawn(async move {
-            then(match report {
-                Report::Call(report) => Box::pin(reporter.deliver(&client, &report)).await,
-                Report::Unfunded(report, call) => reporter.deliver_unfunded(&client, &report, &call).await,
-            });
+            then(Box::pin(reporter.deliver(&client, &report)).await);
         });
         async {
             let _ = timeout(WAIT_MAX, task).await;
@@ -96,51 +75,7 @@ impl Reporter {
         client: &Client,
         report: sp::PostExecNotification,
     ) -> impl Future<Output = ()> + use<> {
-        self.send_then(client, Report::Call(Box::new(report)), drop)
-    }
-
-    /// Retries after every error, because no hold would be charged in place of this report.
-    async fn deliver_unfunded(
-        &self,
-        client: &Client,
-        report: &sp::ReportOutageUsageRequest,
-        call: &UnfundedCall,
-    ) -> Option<Settlement> {
-        let send = async {
-            let (mut turn, mut retry) = (self.backlog_senders.acquire().await.ok(), None);
-            loop {
-                let status = match Box::pin(client.call(report, WAIT_MAX)).await {
-                    Ok(response) => return NanoUsd::new(response.charged_nanos),
-                    Err(status) => status,
-                };
-                tracing::warn!(error = status.message(), "cannot report the backlog yet");
-                // The whole backlog pauses, unless the error concerns only this report.
-                if matches!(status.code(), Code::InvalidArgument | Code::PermissionDenied) {
-                    drop((turn.take(), retry.take()));
-                }
-                sleep(RETRY_DELAY_MAX).await;
-                drop(retry.take());
-                retry = self.backlog_retry.acquire().await.ok();
-            }
-        };
-        let give_up = async {
-            let _ = timeout(RETRY_PERIOD, self.shutdown_deadline.cancelled()).await;
-            sleep(WAIT_MAX).await;
-        };
-        tokio::select! {
-            charged = send => return Some(Settlement { charged: Some(charged), warnings: Vec::new() }),
-            () = give_up => self.lost_reports.inc(),
-        }
-        let usage = report.report.as_ref()?;
-        tracing::error!(
-            organization = call.caller.organization_id,
-            agent = call.caller.agent_id,
-            model = report.model,
-            input_tokens = usage.tokens_in,
-            output_tokens = usage.tokens_out,
-            "cannot report a request that was forwarded during an outage; it is not charged"
-        );
-        None
+        self.send_then(client, report, drop)
     }
 
     async fn deliver(&self, client: &Client, report: &sp::PostExecNotification) -> Option<Settlement> {

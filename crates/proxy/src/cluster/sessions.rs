@@ -12,8 +12,8 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use haltgate_client::{Client, OpenError};
 use haltgate_decision::{Digest, NanoUsd};
-use haltgate_wire::agent::proxy::{IDENTITY_SESSION_KEY, SESSION_KEY_PREFIX};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::agent::proxy::{IDENTITY_SESSION_KEY, SESSION_KEY_PREFIX};
+use haltgate_protocol::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -42,8 +42,7 @@ const WATCH_CONNECTIONS: usize = 8;
 const REGISTRATIONS_MAX: usize = 1_024;
 /// The maximum number of calls that wait for an approver. They share one connection.
 const APPROVAL_WAITS_MAX: usize = 1_024;
-/// How long a registration waits for the earlier ones of its key before it fails. A proxy
-/// detects an outage sooner, so a request with a permit can still continue.
+/// How long a registration waits for the earlier ones of its key before it fails.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Puts all requests into one run, as `haltgate run` does.
@@ -79,7 +78,6 @@ impl std::fmt::Debug for SingleRun {
 }
 
 /// A registered session.
-#[derive(Clone)]
 pub struct Session {
     pub id: String,
     /// The client with the caller's credentials.
@@ -101,21 +99,6 @@ pub struct Session {
     pub run: Digest,
     /// The caller's JWT if `settlement_client` uses it, so that calls must end before it expires.
     pub settlement_claims: Option<Claims>,
-}
-
-impl Session {
-    /// Returns a session with the same credentials but no ID, for a run that cannot be registered
-    /// during an outage.
-    pub fn placeholder(&self) -> Self {
-        Self {
-            id: String::new(),
-            ..self.clone()
-        }
-    }
-
-    pub fn is_placeholder(&self) -> bool {
-        self.id.is_empty()
-    }
 }
 
 /// The sessions that this proxy has used recently.
@@ -209,13 +192,6 @@ impl Sessions {
             Err(status) if status.code() != tonic::Code::NotFound => Err(status.into()),
             Ok(_) | Err(_) => Ok(()),
         }
-    }
-
-    /// Returns the caller's session if that needs no request to the cluster.
-    pub fn cached(&self, caller: &Caller) -> Option<Arc<Session>> {
-        let run = self.run(caller, self.api_key(caller).ok()?);
-        let registration = find(&mut self.cache.lock(), run, None)?;
-        registration.now_or_never()?.ok()
     }
 
     fn run(&self, caller: &Caller, api_key: &str) -> Digest {
@@ -361,12 +337,12 @@ impl Entry {
 }
 
 /// Returns the ID in `hg_<id>_<secret>`, which is not secret.
-pub fn key_id(api_key: &str) -> &str {
+fn key_id(api_key: &str) -> &str {
     api_key.split('_').nth(1).unwrap_or_default()
 }
 
 /// Returns the key of the caller's run. The requests that name no run share one.
-pub fn session_key(caller: &Caller, api_key: &str) -> String {
+fn session_key(caller: &Caller, api_key: &str) -> String {
     match (&caller.run, &caller.claims) {
         (Some(run), _) => run.clone(),
         (None, Some(_)) => IDENTITY_SESSION_KEY.to_owned(),

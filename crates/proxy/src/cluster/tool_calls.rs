@@ -14,7 +14,7 @@ use haltgate_client::{Attempt, Denial, Step};
 use haltgate_decision::Digest;
 use haltgate_decision::denial_text::omit_repeated_name;
 use haltgate_model_api::{ToolCall, ToolResult, ToolVerdict};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 
@@ -111,8 +111,7 @@ impl ToolCalls<'_> {
         futures::future::join_all(reports).await;
     }
 
-    /// Obtains a verdict for a call, and waits for an approver if necessary. Returns `None` if the
-    /// call needs no verdict because of an [outage](crate::cluster::outage).
+    /// Obtains a verdict for a call, and waits for an approver if necessary.
     ///
     /// # Errors
     /// Fails if the whole response must be cut.
@@ -120,7 +119,7 @@ impl ToolCalls<'_> {
         &self,
         call: &ToolCall,
         interrupts: &mut Interrupts,
-    ) -> Result<Option<Checked>, Failure> {
+    ) -> Result<Checked, Failure> {
         let id = call.id.as_deref().filter(|id| !id.is_empty());
         let key = call_key(&self.scope(), id, &call.name);
         let derived_id = id
@@ -145,12 +144,7 @@ impl ToolCalls<'_> {
         };
         let mut attempt = Attempt::accepting_edits(request);
         loop {
-            let Ok(result) =
-                verdicts::request_or_permit(self.session, self.reporter, &attempt, &interrupts.fallback)
-                    .await
-            else {
-                return Ok(None);
-            };
+            let result = verdicts::request(self.session, self.reporter, &attempt).await;
             if std::mem::take(&mut may_be_reused) && shows_reused_id(&result) {
                 attempt = Attempt::accepting_edits(sp::PreExecRequest {
                     request_id: haltgate_client::call_id(),
@@ -164,14 +158,14 @@ impl ToolCalls<'_> {
                 Err(failure)
                     if [StatusCode::BAD_REQUEST, StatusCode::PAYLOAD_TOO_LARGE].contains(&failure.status) =>
                 {
-                    return Ok(Some(denial(call, failure.code, &failure.message)));
+                    return Ok(denial(call, failure.code, &failure.message));
                 }
                 Err(failure) => return Err(failure),
             };
             match attempt.on_response(&verdict) {
                 Step::Run => {
                     let hold_ttl = Duration::from_millis(verdict.hold_ttl_ms);
-                    return Ok(Some(Checked {
+                    return Ok(Checked {
                         verdict: match attempt.edited_params() {
                             Some(params) => ToolVerdict::Edit(params.to_vec()),
                             None => ToolVerdict::Allow,
@@ -182,18 +176,18 @@ impl ToolCalls<'_> {
                             attempt,
                             hold_ttl,
                         }),
-                    }));
+                    });
                 }
                 Step::Wait(wait) => {
                     match verdicts::wait_for_approval(self.session, &mut attempt, wait, interrupts).await {
                         // After an error, the client would retry and pay for another response.
                         Err(failure) if failure.code == OVERLOADED => {
-                            return Ok(Some(denial(call, failure.code, &failure.message)));
+                            return Ok(denial(call, failure.code, &failure.message));
                         }
                         result => result?,
                     }
                 }
-                Step::Deny(denied) => return deny_or_cut(call, denied, &verdict).map(Some),
+                Step::Deny(denied) => return deny_or_cut(call, denied, &verdict),
             }
         }
     }
@@ -361,7 +355,7 @@ fn denial(call: &ToolCall, reason: String, explanation: &str) -> Checked {
 #[cfg(test)]
 mod tests {
     use haltgate_model_api::ToolResult;
-    use haltgate_wire::proto::shackle::v1::PreExecRequest;
+    use haltgate_protocol::proto::shackle::v1::PreExecRequest;
 
     use super::{AllowedCall, Attempt, DeliveredCalls, Duration, call_key, derive_request_id};
 

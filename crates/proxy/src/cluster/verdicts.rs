@@ -2,16 +2,14 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_client::{Attempt, Client, Wait};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use tokio::time::sleep;
 
 use crate::cluster::interrupts::Interrupts;
-use crate::cluster::outage::{Fallback, Permit};
 use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::Session;
 use crate::failure::Failure;
@@ -28,62 +26,20 @@ pub async fn request(
     reporter: &Reporter,
     attempt: &Attempt,
 ) -> Result<sp::PreExecResponse, Failure> {
-    let result = send(session, attempt).await;
-    release_if_lost(session, reporter, attempt, &result);
-    result
-}
-
-/// Does the same as [`request`], unless the call must continue without a verdict. It then returns
-/// the permit for that.
-pub async fn request_or_permit(
-    session: &Session,
-    reporter: &Reporter,
-    attempt: &Attempt,
-    fallback: &Fallback,
-) -> Result<Result<sp::PreExecResponse, Failure>, Arc<Permit>> {
-    if session.is_placeholder() {
-        return fallback
-            .permit()
-            .map_or_else(|| Ok(Err(Failure::lost_contact())), Err);
-    }
-    if let Some(permit) = fallback.active_permit() {
-        return Err(permit);
-    }
-    // A release is final, so it must follow the last retry.
-    fallback
-        .try_cluster(|| send(session, attempt))
+    let result = Box::pin(session.client.pre_exec(attempt.request().clone()))
         .await
-        .inspect(|result| release_if_lost(session, reporter, attempt, result))
-        .inspect_err(|_| release(session, reporter, attempt))
-}
-
-async fn send(session: &Session, attempt: &Attempt) -> Result<sp::PreExecResponse, Failure> {
-    Box::pin(session.client.pre_exec(attempt.request().clone()))
-        .await
-        .map_err(Failure::from)
-}
-
-/// Releases a call's hold if the cluster may have allowed the call in a response that was lost.
-fn release_if_lost(
-    session: &Session,
-    reporter: &Reporter,
-    attempt: &Attempt,
-    result: &Result<sp::PreExecResponse, Failure>,
-) {
+        .map_err(Failure::from);
+    // The cluster may have allowed the call in a response that was lost, so release its hold.
     if result
         .as_ref()
         .map_or_else(Failure::is_outage, Attempt::may_hide_allow)
     {
-        release(session, reporter, attempt);
+        drop(reporter.send(
+            &session.settlement_client,
+            attempt.report(sp::Execution::NotStarted),
+        ));
     }
-}
-
-/// Releases the hold that a call may have although no ALLOW was received.
-fn release(session: &Session, reporter: &Reporter, attempt: &Attempt) {
-    drop(reporter.send(
-        &session.settlement_client,
-        attempt.report(sp::Execution::NotStarted),
-    ));
+    result
 }
 
 /// Fails unless the guards allow a model without approval. This is a dry run, which holds nothing.

@@ -33,9 +33,6 @@ pub struct Metrics {
     pub hold_duration: Histogram,
     pub verdict_duration: Histogram,
     pub lost_reports: IntCounter,
-    pub outage_forwarding: IntGauge,
-    pub outage_permits: IntGauge,
-    pub outage_requests: IntCounter,
     limit_used: IntGaugeVec,
     limit_capacity: IntGaugeVec,
     models: Mutex<HashSet<String>>,
@@ -75,15 +72,6 @@ impl Metrics {
             "lost_reports_total",
             "Outcomes that could not be reported to the cluster.",
         );
-        let forwarding = opts(
-            "outage_forwarding",
-            "Whether requests are forwarded without verdicts.",
-        );
-        let permits = opts("outage_permits", "Callers that can continue during an outage.");
-        let unfunded = opts(
-            "outage_requests_total",
-            "Requests that were forwarded without a verdict.",
-        );
         let used = opts("limit_used", "The amount of a limit that is in use.");
         let capacity = opts("limit_capacity", "The size of a limit.");
         let registry = Registry::new();
@@ -108,9 +96,6 @@ impl Metrics {
             hold_duration: add(&registry, Histogram::with_opts(hold_duration)?)?,
             verdict_duration: add(&registry, Histogram::with_opts(verdict_duration)?)?,
             lost_reports: add(&registry, IntCounter::with_opts(lost_reports)?)?,
-            outage_forwarding: add(&registry, IntGauge::with_opts(forwarding)?)?,
-            outage_permits: add(&registry, IntGauge::with_opts(permits)?)?,
-            outage_requests: add(&registry, IntCounter::with_opts(unfunded)?)?,
             limit_used: add(&registry, IntGaugeVec::new(used, &["limit"])?)?,
             limit_capacity: add(&registry, IntGaugeVec::new(capacity, &["limit"])?)?,
             models: Mutex::default(),

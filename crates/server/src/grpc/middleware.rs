@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::Either;
-use haltgate_cluster::{Permit, QuotaKey, QuotaPool};
+use haltgate_limits::{Permit, QuotaKey, QuotaPool};
 use haltgate_http_api::Rpcs;
-use haltgate_wire::error::{METADATA_KEY, code_from_grpc};
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::error::{METADATA_KEY, code_from_grpc};
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError};
 use opentelemetry::trace::FutureExt as _;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
@@ -21,9 +21,9 @@ use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic::{Code as Grpc, Status};
 use tower::{Service as _, service_fn};
+use haltgate_decision::identity::Identity;
 
 use crate::grpc::timeout::grpc_timeout;
-use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody, MULTIPLEX_MESSAGE_BYTES_MAX};
 use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};
@@ -146,7 +146,7 @@ impl Middleware {
     /// who belongs to an organization.
     fn limit_body(&self, body: Body, rpc: Option<Rpc>, caller: &Caller) -> Body {
         // A stream may be idle between its messages for any length of time.
-        let is_unary = !matches!(rpc, Some(Rpc::PreExecStream | Rpc::Multiplex));
+        let is_unary = rpc != Some(Rpc::Multiplex);
         let pool = Arc::clone(&self.incoming);
         let mut body = LimitedRequestBody::new(body, pool, caller.quota_key.clone(), is_unary);
         if rpc == Some(Rpc::Multiplex) {
@@ -234,7 +234,7 @@ const fn status_label(grpc: Grpc) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use haltgate_wire::{Code, RpcError};
+    use haltgate_protocol::{Code, RpcError};
     use tonic::{Code as Grpc, Status};
 
     use super::{rpc_label, with_detail};

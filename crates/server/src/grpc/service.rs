@@ -1,8 +1,8 @@
 //! The RPC handlers, with one module for each service and one function for each RPC.
 //!
 //! A handler receives a request that has already been admitted. It parses the message with the
-//! `wire` crate, proposes a command or reads the state, and builds the response. The `.proto` files
-//! document the behavior of each RPC.
+//! `conversions` crate, proposes a command or reads the state, and builds the response. The
+//! `.proto` files document the behavior of each RPC.
 
 pub mod account;
 pub mod agent;
@@ -20,7 +20,6 @@ pub mod guards;
 pub mod halts;
 pub mod identities;
 pub mod issuers;
-mod pre_exec_stream;
 pub mod sessions;
 mod tickets;
 pub mod tokens;

@@ -18,17 +18,19 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Version};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
-use haltgate_cluster::QuotaKey;
+use haltgate_limits::QuotaKey;
 use haltgate_http_api::{Problem, RpcClient, Rpcs};
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::RevokedCredential;
-use haltgate_wire::agent::proxy::is_jwt;
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::agent::proxy::is_jwt;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError};
 use tower::ServiceExt as _;
+use haltgate_decision::identity::Identity;
 
+use crate::identity;
 use crate::auth::revocation::CredentialError;
 use crate::config::ConfigError;
 use crate::http::admin_api;
@@ -37,7 +39,6 @@ use crate::http::oauth;
 use crate::http::slack_buttons;
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::http::websocket;
-use crate::identity::Identity;
 use crate::identity::bearer_credential::{ApiKey, LOGIN_PREFIX, TOKEN_PREFIX};
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::net::connection;
@@ -52,7 +53,7 @@ use crate::telemetry::metrics::Metrics;
 /// Fails if a file named in `[[issuer_connections]]` cannot be used.
 pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigError> {
     let http = Arc::new(HttpState::new(Arc::clone(state))?);
-    let rpc_client = RpcClient::new(rpcs.clone(), state.metrics.clone());
+    let rpc_client = RpcClient::new(rpcs.clone());
     let console_routes = match state.config.console.enabled {
         true => console_auth::routes(&http, rpc_client.clone()),
         false => Router::new(),
@@ -61,8 +62,7 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
     let admin_routes = admin_api::routes(&http, &rpc_client);
     let websocket_routes = websocket::routes(&http, rpc_client.clone());
     let api_routes = haltgate_http_api::router(rpc_client)
-        .layer(from_fn_with_state(Arc::clone(&http), authenticate))
-        .layer(from_fn(haltgate_http_api::fail_closed));
+        .layer(from_fn_with_state(Arc::clone(&http), authenticate));
     let all = api_routes
         .merge(admin_routes)
         .merge(websocket_routes)
@@ -246,7 +246,7 @@ impl HttpState {
             }
         })?;
         let identity =
-            Identity::from_holder(&credential.holder).map_err(|reason| reject(&reason.to_string()))?;
+            identity::from_holder(&credential.holder).map_err(|reason| reject(&reason.to_string()))?;
         let holder = credential.holder.clone();
         let presented = match holder.delegated_session() {
             Some(_) => PresentedCredential::Delegation(key.id, Box::new(credential)),

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use haltgate_cluster::{Permit, QuotaKey, QuotaPool};
-use haltgate_wire::{Code, RpcError};
+use haltgate_limits::{Permit, QuotaKey, QuotaPool};
+use haltgate_protocol::{Code, RpcError};
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::time::Sleep;
@@ -22,8 +22,6 @@ use tonic::codegen::Bytes;
 /// The memory for incomplete messages. It fits 256 messages of the default maximum size, or
 /// thousands of typical calls.
 pub const INCOMING_BYTES_MAX: usize = 256 << 20;
-/// The memory for complete requests that are buffered in `PreExecStream` calls.
-pub const STREAM_BUFFER_BYTES_MAX: usize = 64 << 20;
 /// The size of the largest message on a `Multiplex` stream.
 pub const MULTIPLEX_MESSAGE_BYTES_MAX: usize = 32 << 10;
 /// The time that a message may take from its headers to its last byte.

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::{Code, RpcError};
 use parking_lot::Mutex;
 
 use crate::limits::pools::ratio;
@@ -140,16 +140,6 @@ impl<K: Hash + Eq> RateLimiter<K> {
             Ok(())
         })
         .unwrap_or(Ok(()))
-    }
-
-    /// Waits until a token is available and takes it.
-    pub async fn wait(&self, key: K)
-    where
-        K: Clone,
-    {
-        while let Err(wait) = self.take(key.clone(), Instant::now()) {
-            tokio::time::sleep(wait).await;
-        }
     }
 
     /// Takes one token in advance and returns how long the caller must wait to respect the rate.

@@ -11,8 +11,8 @@ use std::time::Duration;
 use futures::TryFutureExt as _;
 use futures::future::{BoxFuture, Either};
 use haltgate_cluster::Node;
-use haltgate_wire::RpcError;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::rpc::Rpc;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -94,10 +94,7 @@ pub fn admit(request: &mut Extensions, caller: &Caller, is_essential: bool) -> R
 /// Returns whether an RPC is served even if its caller has too many connections.
 pub fn is_essential(rpc: Rpc) -> bool {
     rpc.is_stop()
-        || matches!(
-            rpc,
-            Rpc::PostExec | Rpc::ReportOutageUsage | Rpc::RenewProxyLease | Rpc::ProbeNode
-        )
+        || rpc == Rpc::PostExec
 }
 
 /// The state that a connection shares with its requests, as an extension.

@@ -12,8 +12,8 @@ use haltgate_cluster::{Clock as _, SystemClock};
 use haltgate_decision::{OrganizationId, Timestamp};
 use haltgate_state_machine::Command;
 use haltgate_state_machine::row::{AuditUsage, Read as _};
-use haltgate_wire::RpcError;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::rpc::Rpc;
 
 use crate::limits::token_bucket::BoundedSet;
 use crate::state::cluster_access::{ClusterAccess, storage_error};
@@ -109,10 +109,6 @@ impl DiskShare {
             Command::EndSession(_) => Ok(WritePermission::ProposeIfRecorded),
             Command::PostExec(report) if !report.partial || has_grace => {
                 Ok(WritePermission::ProposeIfRecorded)
-            }
-            // A proxy confirms halts with its lease, and reports calls that have already run.
-            Command::RenewProxyLease(_) | Command::ChargeOutageUsage(_) if has_grace => {
-                Ok(WritePermission::Propose)
             }
             _ if usage.agents >= allowance => Err(self.refuse(organization, "agents")),
             _ => Err(self.refuse(organization, HALTED_AGENTS)),

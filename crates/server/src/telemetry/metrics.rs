@@ -77,8 +77,6 @@ families! {
     multiplexed_requests_total: IntCounter "haltgate_multiplexed_requests_total" "Number of requests that arrived on Multiplex streams.";
     http_seconds: HistogramVec "haltgate_http_seconds" "Time from the arrival of an HTTP request to its response headers, in seconds." ["route"];
     http_total: IntCounterVec "haltgate_http_total" "Number of completed HTTP requests, by status code." ["route", "code"];
-    adapter_verdicts_total: IntCounterVec "haltgate_adapter_verdicts_total"
-        "Number of calls received through third-party protocol adapters, by verdict." ["adapter", "verdict"];
     log_time_ahead_seconds: Gauge "haltgate_log_time_ahead_seconds" "Seconds by which log time is ahead of the voters' clocks. Log time advances more slowly until they catch up.";
     calls_in_flight: IntGauge "haltgate_calls_in_flight" "Number of agent requests in flight on this node.";
     rate_limited_total: IntCounterVec "haltgate_rate_limited_total" "Number of requests rejected by a limit." ["limit"];
@@ -206,14 +204,6 @@ impl Metrics {
     /// Encodes all metrics in the Prometheus text format.
     pub fn text(&self) -> Result<String, prometheus::Error> {
         TextEncoder::new().encode_to_string(&self.registry.gather())
-    }
-}
-
-impl haltgate_http_api::AdapterMetrics for Metrics {
-    fn record_verdict(&self, adapter: &str, verdict: &str) {
-        self.adapter_verdicts_total
-            .with_label_values(&[adapter, verdict])
-            .inc();
     }
 }
 

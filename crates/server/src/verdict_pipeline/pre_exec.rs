@@ -28,14 +28,12 @@ use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::row::{Fault, Read as _, Rows};
 use haltgate_state_machine::{ActiveHalts, query};
 use haltgate_store::{ParamsKind, StateView};
-use haltgate_wire::RpcError;
-use haltgate_wire::admin::approval::marked_params;
-use haltgate_wire::agent::ParsedPreExec;
-use haltgate_wire::proto::shackle::v1 as proto;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::agent::ParsedPreExec;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::agent::marked_params;
 
 use crate::auth::admission::RequestContext;
-use crate::limits::load_shed::InFlightGuard;
 use crate::state::ServerState;
 use crate::state::cluster_access::{ClusterAccess, log_index};
 use crate::telemetry::metrics::Metrics;
@@ -59,7 +57,7 @@ pub async fn pre_exec(
         state.admission.check_may_start(&ctx.caller)?;
     }
     // Check the size first, so that an oversized request reserves no memory.
-    haltgate_wire::agent::check_params_size(&message.params_json)?;
+    haltgate_protocol::agent::check_params_size(&message.params_json)?;
     let _memory = state
         .limits
         .reserve_params_memory(ctx, message.params_json.len())?;
@@ -77,11 +75,9 @@ pub async fn pre_exec(
         };
         Box::pin(state.cluster.read(ctx, dry_run)).await??
     } else {
-        // Streams are slowed by backpressure instead.
-        let is_unary = ctx.rpc != Rpc::PreExecStream;
-        let in_flight = is_unary.then(|| state.admit_or_shed(ctx)).transpose()?;
+        let in_flight = state.admit_or_shed(ctx)?;
         let reply = decide(state, ctx, &request).await?;
-        in_flight.into_iter().for_each(InFlightGuard::mark_decided);
+        in_flight.mark_decided();
         let reply = recheck_halts(state, ctx, &request, reply).await?;
         if reply.verdict == Verdict::Hitl {
             // This also records the arguments.
@@ -248,7 +244,7 @@ pub async fn revalidate(
 /// handler that engages a halt waits longer than this for unresponsive nodes
 /// (`halts::CONFIRM_TIMEOUT_MIN`). By the time the operator gets a response, every earlier request
 /// on such a node is therefore too old to use the local state, and its check finds the halt.
-pub const LOCAL_STATE_MAX_AGE: Duration = Duration::from_millis(150);
+const LOCAL_STATE_MAX_AGE: Duration = Duration::from_millis(150);
 
 /// Returns whether the session is stopped by a halt that was engaged after `epoch`, which is a
 /// value of the cluster's counter of kill switch changes.
@@ -300,7 +296,7 @@ async fn store_pending_params(
         return Ok(());
     };
     let params_json = match call.model_call {
-        Some(_) => haltgate_wire::agent::model_call::PARAMS_JSON,
+        Some(_) => haltgate_conversions::agent::model_call::PARAMS_JSON,
         None => message.params_json.as_slice(),
     };
     if params_json.is_empty() {
@@ -376,7 +372,7 @@ fn record_arguments(
             cwd: Some(message.cwd.clone()).filter(|path| !path.is_empty()),
             project_dir: Some(message.project_dir.clone()).filter(|path| !path.is_empty()),
             estimate: call.estimate,
-            machine_facts: haltgate_wire::agent::machine_facts::parse(message).unwrap_or_default(),
+            machine_facts: haltgate_protocol::agent::machine_facts::parse(message).unwrap_or_default(),
         }),
         purpose: proposal.map(|proposal| proposal.purpose.clone()),
         called_at: reply.position.time,
@@ -399,18 +395,18 @@ async fn approval_expiry(
     cluster.wait_applied(ctx, reply.position.log_index).await;
     let approval = cluster.read_local(|view| view.approval(id))?;
     Ok(approval.map_or(0, |approval| {
-        haltgate_wire::agent::nanoseconds(approval.expires_at)
+        haltgate_protocol::agent::nanoseconds(approval.expires_at)
     }))
 }
 
 /// Builds the response. If the ALLOW includes a ticket, which is a single-use authorization to
 /// execute the call, this also signs the ticket.
 fn signed_response(access: &ClusterAccess, reply: &VerdictReply) -> Result<proto::PreExecResponse, RpcError> {
-    let mut response = haltgate_wire::agent::pre_exec_response(reply);
+    let mut response = haltgate_conversions::agent::pre_exec_response(reply);
     if let Some(allowed) = &reply.authorization {
         let cluster = access.read_local(|view| view.cluster())?;
         let chain_id = cluster.map(|cluster| cluster.chain_id).unwrap_or_default();
-        response.authorization = haltgate_wire::agent::ticket::authorization(
+        response.authorization = haltgate_conversions::agent::ticket::authorization(
             allowed,
             &chain_id,
             &access.node.signing_key().signer(),

@@ -6,9 +6,9 @@
     reason = "a panic in a helper fails the test"
 )]
 
-use haltgate_wire::admin::approval::info_digest;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_conversions::admin::approval::info_digest;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use serde_json::{Value, json};
 
 use crate::defaults::Agent;
@@ -59,27 +59,5 @@ async fn approval_is_valid_only_for_its_subagent_and_tags() {
         assert_ne!(response["approval"]["id"], id);
     }
     assert_eq!(pay(&mut agent, "payer#2", "staging").await["verdict"], "ALLOW");
-    agent.node.stop().await;
-}
-
-/// Sends a hook event of a Claude Code subagent, and returns whether the call is denied.
-async fn is_denied(agent: &mut Agent, agent_type: &str, agent_id: &str) -> bool {
-    let event = json!({
-        "session_id": "run", "agent_type": agent_type, "agent_id": agent_id, "hook_event_name": "PreToolUse",
-        "tool_use_id": format!("toolu_{agent_id}"), "tool_name": "pay", "tool_input": {},
-    });
-    let response = agent.post("/v1/hooks/claude-code", &event).await;
-    response["hookSpecificOutput"]["permissionDecision"] == "deny"
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn claude_code_subagents_share_an_approval_only_within_their_type() {
-    let (mut agent, mut approver) = start().await;
-    assert!(is_denied(&mut agent, "payer", "a1").await);
-    let listed = approver.list(admin::ApprovalsListRequest::default()).await;
-    let pending = listed.unwrap().into_inner().approvals.pop().unwrap();
-    approve(&mut approver, &pending.approval_id).await;
-    assert!(is_denied(&mut agent, "reviewer", "a2").await);
-    assert!(!is_denied(&mut agent, "payer", "a3").await);
     agent.node.stop().await;
 }

@@ -13,17 +13,18 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt as _, stream};
 use haltgate_decision::Timestamp;
 use haltgate_server::{Clock, SystemClock};
-use haltgate_wire::guard_config;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::guard_config;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::cluster_client::ClusterClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use tonic::transport::Channel;
 
 use crate::console::{Browser, get};
 use crate::fixture::{TestNode, call};
+use crate::multiplex::count_allowed;
 
 const ENTRIES_DEFAULT: u64 = 5_000_000;
 const DAYS: u64 = 7;
@@ -111,7 +112,7 @@ impl Clock for PastClock {
 async fn create_history(node: &TestNode, clock: &PastClock, entries: u64) {
     let root = node.connect("cluster/admin/root").await.unwrap();
     let budget =
-        haltgate_wire::admin::budget::set_request("budget".to_owned(), "org/acme/budget/total", "10000000");
+        haltgate_protocol::admin::budget::set_request("budget".to_owned(), "org/acme/budget/total", "10000000");
     BudgetsClient::new(root.clone()).set(budget).await.unwrap();
     let guard = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
@@ -173,12 +174,7 @@ async fn run_session(connection: Channel, number: u64) {
             ..call(&session_id, number)
         },
     }));
-    let mut verdicts = agent
-        .pre_exec_stream(stream::iter(calls))
-        .await
-        .unwrap()
-        .into_inner();
-    while verdicts.message().await.unwrap().is_some() {}
+    count_allowed(&mut agent, calls, 32).await;
     let end = shackle::EndSessionRequest {
         session_id,
         ..Default::default()

@@ -11,11 +11,11 @@ use std::time::Duration;
 use axum::body::to_bytes;
 use axum::http::Request;
 use haltgate_console::{AuthenticatedUser, Login};
-use haltgate_http_api::{AdapterMetrics, RpcClient, Rpcs};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::shackle::v1::{ApprovalStatus, AuditEntry, SessionState};
-use haltgate_wire::rpc::{Rpc, Unary};
+use haltgate_http_api::{RpcClient, Rpcs};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::shackle::v1::{ApprovalStatus, AuditEntry, SessionState};
+use haltgate_protocol::rpc::{Rpc, Unary};
 use tonic::body::Body;
 use tonic::server::Grpc;
 use tonic::{Response, Status};
@@ -23,13 +23,6 @@ use tonic_prost::ProstCodec;
 use tower::{ServiceExt as _, service_fn};
 
 const HOSTILE: &str = "javascript:\"><img onerror=x></textarea><script>\u{202e}\u{2066}\0";
-
-#[derive(Debug)]
-struct NoMetrics;
-
-impl AdapterMetrics for NoMetrics {
-    fn record_verdict(&self, _: &str, _: &str) {}
-}
 
 /// Builds a message in which the given fields contain [`HOSTILE`].
 macro_rules! hostile {
@@ -65,7 +58,7 @@ where
         signed_in_ago: Duration::ZERO,
     };
     let request = Request::get(format!("/console{page}")).extension(Arc::new(user));
-    let pages = haltgate_console::router(RpcClient::new(Rpcs::new(rpcs), Arc::new(NoMetrics)));
+    let pages = haltgate_console::router(RpcClient::new(Rpcs::new(rpcs)));
     let response = pages.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
     assert_eq!(response.status(), 200, "{page}");
     let bytes = to_bytes(response.into_body(), usize::MAX).await.unwrap();

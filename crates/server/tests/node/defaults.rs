@@ -3,10 +3,10 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
-use haltgate_wire::guard_config;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::guard_config;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
@@ -68,20 +68,18 @@ impl Agent {
         .await
     }
 
-    /// Sends Claude Code's hook event for reading a file. Returns the reason if the call is denied.
+    /// Asks to read a file. Returns the reason if the call is denied.
     async fn read_file(&mut self, subagent: Option<&str>, file: &str) -> Option<String> {
-        let event = json!({
-            "session_id": "run", "agent_id": subagent, "hook_event_name": "PreToolUse",
-            "tool_use_id": format!("toolu_{}", self.requests), "tool_name": "Read", "tool_input": { "file_path": file },
+        let body = json!({
+            "session_key": "run", "subagent": subagent.unwrap_or_default(), "tool": "Read", "params": { "file_path": file },
         });
-        let response = self.post("/v1/hooks/claude-code", &event).await;
-        let reason = response.pointer("/hookSpecificOutput/permissionDecisionReason");
-        reason.map(Value::to_string)
+        let response = self.post(CALLS, &body).await;
+        (response["verdict"] != "ALLOW").then(|| response["reason"].to_string())
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn claude_code_reads_501_files_without_using_the_budget() {
+async fn agent_reads_501_files_without_using_the_budget() {
     let mut agent = Agent::start().await;
     for number in 0..501 {
         assert_eq!(
@@ -96,7 +94,7 @@ async fn claude_code_reads_501_files_without_using_the_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn claude_code_subagents_have_separate_repeat_counts() {
+async fn subagents_have_separate_repeat_counts() {
     let mut agent = Agent::start().await;
     for round in 0..4 {
         for subagent in [None, Some("a0"), Some("a1"), Some("a2"), Some("a3")] {

@@ -4,20 +4,21 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use haltgate_audit::Detail;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_client::AuditClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_client::AuditClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_protocol::{Code, RpcError};
 use rcgen::ExtendedKeyUsagePurpose;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code as GrpcCode, Request};
 use tonic_prost::ProstCodec;
 
 use crate::fixture::{Authority, BoxError, TestNode, call, install_certificate};
+use crate::multiplex::count_allowed;
 
 /// A message that can carry invalid UTF-8 in field 1, where the server expects a string.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -53,7 +54,7 @@ async fn every_error_has_details_including_transport_errors() {
         (GrpcCode::ResourceExhausted, Code::MessageTooLarge)
     );
 
-    // Invalid UTF-8 fails in tonic's decoder, both in a unary call and in a stream.
+    // A malformed message fails in tonic's decoder, both in a unary call and in a stream.
     let channel = node.connect("org/acme/agent/bot-1").await.unwrap();
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.unwrap();
@@ -76,11 +77,11 @@ async fn every_error_has_details_including_transport_errors() {
 
     let raw: ProstCodec<RawMessage, shackle::PreExecResponse> = ProstCodec::default();
     grpc.ready().await.unwrap();
-    let path = PathAndQuery::from_static("/shackle.v1.ShackleDaemon/PreExecStream");
-    let invalid_utf8 = RawMessage {
+    let path = PathAndQuery::from_static("/shackle.v1.ShackleDaemon/Multiplex");
+    let malformed = RawMessage {
         session_id: vec![0xff],
     };
-    let requests = Request::new(tokio_stream::once(invalid_utf8));
+    let requests = Request::new(tokio_stream::once(malformed));
     let mut responses = grpc.streaming(requests, path, raw).await.unwrap().into_inner();
     let rejected = responses.message().await.unwrap_err();
     assert_eq!(
@@ -245,30 +246,13 @@ async fn dry_run_reports_the_reason_without_allowing_or_writing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stream_responds_in_order_and_ends_at_the_first_error() {
-    let node = TestNode::start("").await.unwrap();
+async fn concurrent_calls_on_a_stream_stay_within_the_budget() {
+    let node = TestNode::start("[limits]\noverload_wait_ms = 0\n").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
-    let mut requests: Vec<_> = (1..=300).map(|number| call(&session, number)).collect();
-    requests.push(shackle::PreExecRequest {
-        nonce: 0,
-        ..call(&session, 301)
-    });
-    requests.push(call(&session, 302));
-    let mut responses = agent
-        .pre_exec_stream(tokio_stream::iter(requests))
-        .await
-        .unwrap()
-        .into_inner();
-    let mut allowed = 0;
-    for number in 1..=300 {
-        let response = responses.message().await.unwrap().unwrap();
-        assert_eq!(response.call_number, number);
-        allowed += u32::from(response.verdict() == shackle::Verdict::Allow);
-    }
+    let calls = (1..=300).map(|number| call(&session, number)).collect();
+    let allowed = count_allowed(&mut agent, calls, 200).await;
     assert_eq!(allowed, 20, "a budget of 5 USD allows 20 calls of 0.25 USD");
-    let failed = responses.message().await.unwrap_err();
-    assert_eq!(RpcError::from_status(&failed).field, "nonce");
     node.stop().await;
 }
 
@@ -377,7 +361,7 @@ async fn access_denied_details(node: &TestNode) -> Result<Vec<Detail>, BoxError>
                 entry.organization_id, "globex",
                 "the entry must belong to the caller's organization"
             );
-            details.push(haltgate_wire::audit::detail(&entry));
+            details.push(haltgate_protocol::audit::detail(&entry));
         }
     }
     Ok(details)

@@ -1,22 +1,15 @@
 //! Tests of calls whose arguments are close to the limit of 1 MiB.
 
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use serde_json::{Value, json};
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use serde_json::json;
 
+use crate::at_most_once::post;
 use crate::fixture::{TestNode, call};
-use crate::http_api::{get_approval, start_with_api_key};
-use crate::protocol_adapters::{HOOK, hook_denial, install_guard};
+use crate::http_api::{CALLS, get_approval, start_with_api_key};
+use crate::relayed_calls::{denial, install_guard};
 
 const LIMIT: usize = 1 << 20;
-
-/// Sends a call to the hook, and returns the reason if it is blocked.
-async fn denial(node: &TestNode, key: &str, id: &str, tool: &str, input: Value) -> Option<String> {
-    let event = json!({
-        "hook_event_name": "PreToolUse", "session_id": id, "tool_use_id": id, "tool_name": tool, "tool_input": input,
-    });
-    hook_denial(node, key, HOOK, &event.to_string()).await
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preset_solo_inspects_large_arguments_and_allows_harmless_ones() {
@@ -36,7 +29,7 @@ async fn preset_solo_inspects_large_arguments_and_allows_harmless_ones() {
         ("links", "see https://example.com/a\n"),
     ] {
         let input = json!({ "file_path": "/w/a.txt", "content": fill(line) });
-        assert_eq!(denial(&node, &key.key, id, "Write", input).await, None, "{id}");
+        assert_eq!(denial(&node, &key.key, id, id, "Write", input).await, None, "{id}");
     }
     let text = fill("an ordinary line of text\n");
     for (tool, field, value, rule) in [
@@ -58,7 +51,7 @@ async fn preset_solo_inspects_large_arguments_and_allows_harmless_ones() {
         ),
     ] {
         let input = json!({ "file_path": "/w/a.txt", field: value });
-        let reason = denial(&node, &key.key, rule, tool, input).await;
+        let reason = denial(&node, &key.key, rule, rule, tool, input).await;
         assert!(
             reason.as_ref().is_some_and(|reason| reason.contains(rule)),
             "{rule}: {reason:?}"
@@ -72,12 +65,14 @@ async fn oversized_arguments_get_a_message_with_their_size_and_the_limit() {
     let (node, _root, key) = start_with_api_key().await;
     // The JSON around the string has 8 bytes.
     let input = json!({ "a": "x".repeat(LIMIT - 7) });
-    let reason = denial(&node, &key.key, "1", "Write", input).await.unwrap();
+    let body = json!({ "session_key": "run", "tool": "Write", "params": input });
+    let (status, problem) = post(&node, &key.key, "1", CALLS, &body).await;
+    assert_eq!(status, 413, "{problem}");
+    let reason = problem.to_string();
     assert!(
         reason.contains("1048577 bytes") && reason.contains("1048576 bytes"),
         "{reason}"
     );
-    assert!(!reason.contains("another way"), "{reason}");
     node.stop().await;
 }
 

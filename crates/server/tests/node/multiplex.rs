@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use haltgate_client::{Client, Registration, error_detail};
 use haltgate_decision::NanoUsd;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::multiplex_request::Request;
-use haltgate_wire::proto::shackle::v1::multiplex_response::Result as Outcome;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::multiplex_request::Request;
+use haltgate_protocol::proto::shackle::v1::multiplex_response::Result as Outcome;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
@@ -63,6 +63,37 @@ impl Stream {
             Outcome::PreExec(_) | Outcome::PostExec(_) => Code::Ok,
         }
     }
+}
+
+/// Wraps a call for a `Multiplex` stream. Its number serves as the correlation ID.
+pub fn multiplexed(call: sp::PreExecRequest) -> sp::MultiplexRequest {
+    sp::MultiplexRequest {
+        correlation_id: call.call_number,
+        timeout_ms: 0,
+        request: Some(Request::PreExec(call)),
+    }
+}
+
+/// Sends calls over one stream with up to `window` of them in flight, and counts the allowed ones.
+/// Every call must get a verdict.
+pub async fn count_allowed(
+    agent: &mut ShackleDaemonClient<Channel>,
+    calls: Vec<sp::PreExecRequest>,
+    window: usize,
+) -> usize {
+    let mut stream = Stream::open(agent).await;
+    let (total, mut allowed) = (calls.len(), 0);
+    let mut unsent = (0..).zip(calls);
+    for received in 0..total {
+        let room = if received == 0 { window } else { 1 };
+        for (id, call) in unsent.by_ref().take(room) {
+            stream.send(id, Some(Request::PreExec(call)));
+        }
+        let (_, outcome) = stream.receive().await;
+        assert!(matches!(outcome, Outcome::PreExec(_)), "{outcome:?}");
+        allowed += usize::from(is_allow(&outcome));
+    }
+    allowed
 }
 
 /// Returns a cheap call. Each uses a different tool, so that no breaker trips.

@@ -12,11 +12,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use haltgate_wire::admin::budget;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
+use haltgate_protocol::admin::budget;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde_json::Value;
 use sha2::Sha256;
@@ -24,7 +24,7 @@ use sha2::Sha256;
 use crate::console::create_pending_call;
 use crate::fixture::{TestNode, call};
 use crate::http_api::{decide, issue};
-use crate::protocol_adapters::install_guard;
+use crate::relayed_calls::install_guard;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 11\r\nConnection: close\r\n\r\n{\"ok\":true}";
 

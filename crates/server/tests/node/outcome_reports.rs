@@ -6,11 +6,11 @@
     reason = "a panic in a helper fails the test"
 )]
 
-use haltgate_wire::guard_config;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use serde_json::{Value, json};
+use haltgate_protocol::guard_config;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use serde_json::json;
 use tonic::transport::Channel;
 
 use crate::at_most_once::post;
@@ -132,7 +132,7 @@ async fn grpc_report_keeps_its_cost_and_valid_labels_and_returns_warnings() {
         ..Default::default()
     };
     let response = agent.post_exec(report).await.unwrap();
-    let warnings = haltgate_wire::agent::report::warnings(response.metadata());
+    let warnings = haltgate_protocol::agent::report::warnings(response.metadata());
     let fields = Vec::from_iter(warnings.iter().filter_map(|warning| warning.split(':').next()));
     assert_eq!(fields, ["duration_ms", "labels", "labels"]);
     assert_eq!(spent_and_held(&root).await, (200 * CENT, 0));
@@ -157,29 +157,6 @@ async fn call_that_never_started_costs_nothing() {
     let (status, response) = post(&node, &key.key, "", OUTCOME, &report("one")).await;
     assert_eq!((status, &response["warnings"]), (200, &json!([])));
     assert_eq!(spent_and_held(&root).await, (0, 0));
-    node.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn third_party_adapters_settle_their_calls() {
-    let (node, root, key) = start_with_api_key().await;
-    let config = "prices.default_cost_usd = 0.01\n[[rules]]\nid = 'no-rm'\neffect = 'deny'\ntools = ['rm']";
-    put_guard(&root, config).await;
-    // LiteLLM blocks the whole response, so the allowed call never starts.
-    let tool_call = |name: &str| json!({ "id": name, "function": { "name": name, "arguments": "{}" } });
-    let body = json!({ "input_type": "response", "litellm_call_id": "c", "tool_calls": [tool_call("read"), tool_call("rm")] });
-    let (_, response) = post(&node, &key.key, "", "/beta/litellm_basic_guardrail_api", &body).await;
-    assert_eq!(response["action"], "BLOCKED");
-    assert_eq!(spent_and_held(&root).await, (0, 0));
-
-    for (name, expected) in [("PreToolUse", (0, CENT)), ("PostToolUseFailure", (CENT, 0))] {
-        let event: Value = json!({
-            "session_id": "run", "hook_event_name": name, "tool_name": "read", "tool_input": {}, "tool_use_id": "toolu_1",
-            "error": { "code": 1 }, "duration_ms": 12.5,
-        });
-        post(&node, &key.key, "", "/v1/hooks/claude-code", &event).await;
-        assert_eq!(spent_and_held(&root).await, expected, "{name}");
-    }
     node.stop().await;
 }
 

@@ -3,18 +3,18 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
-use haltgate_wire::proto::haltgate::admin::v1::arguments_client::ArgumentsClient;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use haltgate_wire::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::arguments_client::ArgumentsClient;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_protocol::proto::shackle::v1 as shackle;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use crate::fixture::{TestNode, call};
 use crate::http_api::{approve, decide};
-use crate::protocol_adapters::install_guard;
+use crate::relayed_calls::install_guard;
 
 const AUDITOR: &str = "org/acme/auditor/aki";
 const ADMIN: &str = "org/acme/admin/ann";
@@ -101,7 +101,7 @@ impl Fixture {
             {
                 found.push([
                     entry.operator_id.clone(),
-                    haltgate_wire::audit::detail(&entry).to_string(),
+                    haltgate_protocol::audit::detail(&entry).to_string(),
                 ]);
             }
         }

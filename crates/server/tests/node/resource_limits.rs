@@ -10,15 +10,15 @@
 
 use std::time::{Duration, Instant};
 
-use haltgate_wire::admin::budget::set_request;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
-use haltgate_wire::proto::haltgate::peer::v1::peer_client::PeerClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::admin::budget::set_request;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1::peer_client::PeerClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::{Code, RpcError};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
@@ -28,6 +28,7 @@ use tonic::{Code as GrpcCode, Request, Status};
 use tonic_prost::ProstCodec;
 
 use crate::fixture::{BoxError, TestNode, call};
+use crate::multiplex::multiplexed;
 
 /// Returns the error code of a failed call. Panics if the call succeeded.
 fn code<T: std::fmt::Debug>(response: Result<T, Status>) -> Code {
@@ -200,105 +201,23 @@ async fn burst_of_new_sessions_is_not_limited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stream_waits_for_the_rate_limit_of_its_session() {
-    let node = TestNode::start("[limits]\ncalls_per_second_per_session = 4\n")
-        .await
-        .unwrap();
-    let mut agent = node.agent().await.unwrap();
-    let session = node.fund_and_register(&mut agent).await.unwrap();
-    // Streamed requests are delayed instead of rejected.
-    let (start, session_id) = (Instant::now(), session.clone());
-    let requests = tokio_stream::iter((100..112).map(move |number| call(&session_id, number)));
-    let mut responses = agent.pre_exec_stream(requests).await.unwrap().into_inner();
-    for _ in 0..12 {
-        responses.message().await.unwrap().unwrap();
-    }
-    assert!(
-        start.elapsed() >= Duration::from_millis(1_900),
-        "the stream was not delayed: it took only {:?}",
-        start.elapsed()
-    );
-    node.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_stream_does_not_block_other_calls() {
     const REQUESTS: u64 = 5_000;
-    let node = TestNode::start("[limits]\nstream_in_flight = 16\n")
+    let node = TestNode::start("[limits]\nin_flight = 32768\n")
         .await
         .unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let session_id = session.clone();
-    let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| call(&session_id, number)));
-    let mut responses = agent.pre_exec_stream(requests).await.unwrap().into_inner();
+    let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| multiplexed(call(&session_id, number))));
+    let mut responses = agent.multiplex(requests).await.unwrap().into_inner();
     // Unary calls on the same connection succeed both before and while the responses are read.
     for number in 1..=REQUESTS {
         if number % 100 == 1 {
             get_state(&mut agent, &session).await.unwrap();
         }
-        assert_eq!(responses.message().await.unwrap().unwrap().call_number, number);
+        responses.message().await.unwrap().unwrap();
     }
-    node.stop().await;
-}
-
-/// A full queue rejects a unary call. A stream must wait instead, because an error would end it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stream_waits_when_the_proposal_queue_is_full() {
-    const REQUESTS: u64 = 5_000;
-    let node = TestNode::start("[limits]\nstream_in_flight = 2000\n")
-        .await
-        .unwrap();
-    let mut agent = node.agent().await.unwrap();
-    let session = node.fund_and_register(&mut agent).await.unwrap();
-    let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| call(&session, number)));
-    let mut responses = agent.pre_exec_stream(requests).await.unwrap().into_inner();
-    for number in 1..=REQUESTS {
-        assert_eq!(responses.message().await.unwrap().unwrap().call_number, number);
-    }
-    node.stop().await;
-}
-
-/// A halt is engaged while ALLOW verdicts are buffered for a client that is not reading.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn buffered_allow_is_not_sent_after_a_halt() {
-    const REQUESTS: u64 = 2_000;
-    let node = TestNode::start("").await.unwrap();
-    let mut agent = node.agent().await.unwrap();
-    let session = node.fund_and_register(&mut agent).await.unwrap();
-    // Each call uses a different tool, so that all of them are allowed.
-    let request = move |number| shackle::PreExecRequest {
-        tool_name: format!("read_{number}"),
-        estimated_cost_usd: 0.001,
-        ..call(&session, number)
-    };
-    let requests = tokio_stream::iter((1..=REQUESTS).map(request));
-    let mut responses = agent.pre_exec_stream(requests).await.unwrap().into_inner();
-    // Wait until the state stops changing, which means that the response buffers are full.
-    node.state_hash().await.unwrap();
-    let mut halts = HaltsClient::new(node.connect("org/acme/admin/ann").await.unwrap());
-    let engage = admin::HaltsEngageRequest {
-        request_id: "stop".to_owned(),
-        scope: "org/acme".to_owned(),
-        reason: "runaway".to_owned(),
-        ..Default::default()
-    };
-    halts.engage(engage).await.unwrap();
-    // The verdicts that were already sent arrive, and then the stream fails.
-    let rejected = loop {
-        match responses.message().await {
-            Ok(response) => {
-                let response = response.unwrap();
-                assert_eq!(response.verdict(), shackle::Verdict::Allow, "{response:?}");
-            }
-            Err(rejected) => break rejected,
-        }
-    };
-    assert_eq!(
-        RpcError::from_status(&rejected).code,
-        Code::DaemonUnavailable,
-        "{rejected:?}"
-    );
     node.stop().await;
 }
 

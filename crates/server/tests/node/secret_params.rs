@@ -3,18 +3,18 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use haltgate_wire::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_protocol::proto::shackle::v1 as shackle;
 use serde_json::{Value, json};
 
 use crate::console::{Browser, get, login_link, post};
 use crate::fixture::TestNode;
 use crate::http_api::{CALLS, Caller, approve, decide, get_approval, issue, send_json};
 use crate::notification_channels::{DELIVERY_TIMEOUT, receiver};
-use crate::protocol_adapters::install_guard;
+use crate::relayed_calls::install_guard;
 
 const SECRET: &str = "account-4711";
 const MASKED: &str = r#"{"amount":5,"to":"[masked: /to]"}"#;

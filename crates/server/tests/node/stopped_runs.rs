@@ -1,4 +1,4 @@
-//! Tests that an agent cannot get around a stop through any protocol, and that revoking a user
+//! Tests that an agent cannot get around a stop, and that revoking a user
 //! cancels what that user left pending.
 //!
 //! The golden scripts of the state machine cover expiry, deletion and restores, which need control
@@ -6,58 +6,28 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
-use haltgate_wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use serde_json::{Value, json};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
+use haltgate_protocol::proto::haltgate::admin::v1::sessions_client::SessionsClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use serde_json::json;
 use tonic::transport::Channel;
 
 use crate::fixture::TestNode;
 use crate::http_api::{CALLS, Caller, issue_with, send_json, start_with_api_key};
 
-const PROTOCOLS: [&str; 5] = [
-    "http",
-    "claude-code",
-    "litellm",
-    "litellm without a trace",
-    "authzen",
-];
-
 /// Sends the same tool call under the request ID `id`, and returns whether it may run.
-async fn is_allowed(node: &TestNode, key: &str, protocol: &str, id: &str) -> bool {
-    let tool_calls = json!([{ "id": id, "function": { "name": "read", "arguments": "{}" } }]);
-    let litellm = |headers: Value| json!({ "input_type": "response", "request_headers": headers, "tool_calls": tool_calls });
-    let guardrail = "/beta/litellm_basic_guardrail_api";
-    let (path, body) = match protocol {
-        "http" => (
-            CALLS,
-            json!({ "session_key": "job", "shared_session": true, "tool": "read", "params": {} }),
-        ),
-        "claude-code" => (
-            "/v1/hooks/claude-code?allow=decide",
-            json!({ "session_id": "chat", "hook_event_name": "PreToolUse", "tool_name": "read", "tool_input": {}, "tool_use_id": id }),
-        ),
-        "litellm" => (guardrail, litellm(json!({ "x-litellm-trace-id": "trace" }))),
-        "litellm without a trace" => (guardrail, litellm(json!({}))),
-        _ => (
-            "/access/v1/evaluation",
-            json!({ "subject": { "type": "agent", "id": "bot-1" }, "action": { "name": "use" }, "resource": { "type": "tool", "id": "read" } }),
-        ),
-    };
+async fn is_allowed(node: &TestNode, key: &str, id: &str) -> bool {
+    let body = json!({ "session_key": "job", "shared_session": true, "tool": "read", "params": {} });
     let caller = Caller {
         key,
         id,
         ..Caller::default()
     };
-    let (status, response) = send_json(node, caller, "POST", path, &body.to_string()).await;
-    assert_eq!(status, 200, "{protocol}: {response}");
-    let is = |pointer: &str, value: Value| response.pointer(pointer) == Some(&value);
-    is("/verdict", json!("ALLOW"))
-        || is("/hookSpecificOutput/permissionDecision", json!("allow"))
-        || is("/action", json!("NONE"))
-        || is("/decision", json!(true))
+    let (status, response) = send_json(node, caller, "POST", CALLS, &body.to_string()).await;
+    assert_eq!(status, 200, "{response}");
+    response["verdict"] == "ALLOW"
 }
 
 /// Returns the only open session that has a session key.
@@ -107,55 +77,53 @@ async fn release(user: &Channel, scope: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn halt_and_pause_survive_the_end_of_the_session_in_every_protocol() {
+async fn halt_and_pause_survive_the_end_of_the_session() {
     let (node, root, issued) = start_with_api_key().await;
     let (key, mut sessions) = (&issued.key, SessionsClient::new(root.clone()));
-    for protocol in PROTOCOLS {
-        assert!(is_allowed(&node, key, protocol, "1").await, "{protocol}");
-        let first = open_session(&root).await;
-        engage(&root, &format!("session/{first}"), false).await;
-        end(&node, key, &first).await;
-        assert!(!is_allowed(&node, key, protocol, "2").await, "{protocol}");
+    assert!(is_allowed(&node, key, "1").await);
+    let first = open_session(&root).await;
+    engage(&root, &format!("session/{first}"), false).await;
+    end(&node, key, &first).await;
+    assert!(!is_allowed(&node, key, "2").await);
 
-        // The pause names the ended session, and applies to the open one and its successor.
-        let pause = admin::SessionsPauseRequest {
-            request_id: format!("pause-{first}"),
-            session_id: first.clone(),
-            justification: String::new(),
-        };
-        sessions.pause(pause).await.unwrap();
-        let listed = sessions
-            .list_runs(admin::SessionsListRunsRequest::default())
-            .await;
-        let runs = listed.unwrap().into_inner().runs;
-        assert_eq!(
-            Vec::from_iter(runs.iter().map(haltgate_wire::admin::run::stops)),
-            [["halt", "pause"]]
-        );
-        assert!(release(&root, &format!("session/{first}")).await);
-        end(&node, key, &open_session(&root).await).await;
-        assert!(!is_allowed(&node, key, protocol, "3").await, "{protocol}");
+    // The pause names the ended session, and applies to the open one and its successor.
+    let pause = admin::SessionsPauseRequest {
+        request_id: format!("pause-{first}"),
+        session_id: first.clone(),
+        justification: String::new(),
+    };
+    sessions.pause(pause).await.unwrap();
+    let listed = sessions
+        .list_runs(admin::SessionsListRunsRequest::default())
+        .await;
+    let runs = listed.unwrap().into_inner().runs;
+    assert_eq!(
+        Vec::from_iter(runs.iter().map(haltgate_conversions::admin::run::stops)),
+        [["halt", "pause"]]
+    );
+    assert!(release(&root, &format!("session/{first}")).await);
+    end(&node, key, &open_session(&root).await).await;
+    assert!(!is_allowed(&node, key, "3").await);
 
-        let get = admin::SessionsGetRequest {
-            session_id: runs[0].scope.clone(),
-        };
-        let latest = sessions
-            .get(get)
-            .await
-            .unwrap()
-            .into_inner()
-            .session
-            .unwrap()
-            .session_id;
-        let resume = admin::SessionsResumeRequest {
-            request_id: format!("resume-{first}"),
-            session_id: latest.clone(),
-            justification: String::new(),
-        };
-        sessions.resume(resume).await.unwrap();
-        assert!(is_allowed(&node, key, protocol, "4").await, "{protocol}");
-        end(&node, key, &latest).await;
-    }
+    let get = admin::SessionsGetRequest {
+        session_id: runs[0].scope.clone(),
+    };
+    let latest = sessions
+        .get(get)
+        .await
+        .unwrap()
+        .into_inner()
+        .session
+        .unwrap()
+        .session_id;
+    let resume = admin::SessionsResumeRequest {
+        request_id: format!("resume-{first}"),
+        session_id: latest.clone(),
+        justification: String::new(),
+    };
+    sessions.resume(resume).await.unwrap();
+    assert!(is_allowed(&node, key, "4").await);
+    end(&node, key, &latest).await;
     node.stop().await;
 }
 
@@ -217,62 +185,21 @@ async fn next_session_of_a_halted_run_is_told_about_the_halt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn litellm_blocks_model_requests_under_a_halt_or_an_open_circuit() {
-    let (node, root, issued) = start_with_api_key().await;
-    let guardrail = async |input_type: &str, tool_calls: Value| {
-        let caller = Caller {
-            key: &issued.key,
-            ..Caller::default()
-        };
-        let body =
-            json!({ "input_type": input_type, "model": "gpt-5", "tool_calls": tool_calls }).to_string();
-        let (status, response) =
-            send_json(&node, caller, "POST", "/beta/litellm_basic_guardrail_api", &body).await;
-        assert_eq!(status, 200, "{response}");
-        response["blocked_reason"].as_str().unwrap_or_default().to_owned()
-    };
-    // The tool calls in a request are its history, and are neither decided nor parsed.
-    let history = json!([{ "type": "custom", "custom": { "name": "read" } }]);
-    assert_eq!(guardrail("request", history).await, "");
-
-    engage(&root, "org/acme", false).await;
-    let reason = guardrail("request", Value::Null).await;
-    assert!(reason.contains("gpt-5 (run_halted:organization)"), "{reason}");
-    assert!(release(&root, "org/acme").await);
-    assert_eq!(guardrail("request", Value::Null).await, "");
-
-    // These calls trip the circuit breaker, because an unknown input type counts as a response.
-    for _ in 0..8 {
-        guardrail(
-            "chunk",
-            json!([{ "function": { "name": "read", "arguments": "{}" } }]),
-        )
-        .await;
-    }
-    let reason = guardrail("request", Value::Null).await;
-    assert!(reason.contains("circuit_open"), "{reason}");
-    node.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_permitted_api_key_is_exempt_from_loop_detection() {
-    for protocol in ["http", "litellm without a trace", "authzen"] {
-        for is_permitted in [false, true] {
-            let (node, root, ordinary) = start_with_api_key().await;
-            let permitted = issue_with(&root, "org/acme/agent/bot-1", true).await;
-            let key = if is_permitted { permitted.key } else { ordinary.key };
-            for number in 0..8 {
-                is_allowed(&node, &key, protocol, &number.to_string()).await;
-            }
-            // A circuit breaker that has tripped also denies the calls of the next session.
-            end(&node, &key, &open_session(&root).await).await;
-            assert_eq!(
-                is_allowed(&node, &key, protocol, "last").await,
-                is_permitted,
-                "{protocol}"
-            );
-            node.stop().await;
+    for is_permitted in [false, true] {
+        let (node, root, ordinary) = start_with_api_key().await;
+        let permitted = issue_with(&root, "org/acme/agent/bot-1", true).await;
+        let key = if is_permitted { permitted.key } else { ordinary.key };
+        for number in 0..8 {
+            is_allowed(&node, &key, &number.to_string()).await;
         }
+        // A circuit breaker that has tripped also denies the calls of the next session.
+        end(&node, &key, &open_session(&root).await).await;
+        assert_eq!(
+            is_allowed(&node, &key, "last").await,
+            is_permitted
+        );
+        node.stop().await;
     }
 }
 

@@ -9,10 +9,11 @@ use std::alloc::System;
 use std::time::Duration;
 
 use futures::future::join_all;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 use crate::fixture::{TestNode, call};
+use crate::multiplex::count_allowed;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -24,13 +25,15 @@ const ALLOCATIONS_MAX: usize = 145;
 const DISK_BYTES_MAX: usize = 1_000;
 
 const STREAMS: usize = 4;
+/// Together, the streams fill one batch without filling the leader's queue.
+const IN_FLIGHT_PER_STREAM: usize = 64;
 const SESSIONS_PER_STREAM: usize = 32;
 const CALLS_PER_SESSION: usize = 128;
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 async fn streamed_verdict_stays_within_its_allocations_and_disk_writes() {
-    let node = TestNode::start("").await.unwrap();
+    let node = TestNode::start("[limits]\noverload_wait_ms = 0\n").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let mut streams = Vec::new();
     for _ in 0..STREAMS {
@@ -45,12 +48,7 @@ async fn streamed_verdict_stays_within_its_allocations_and_disk_writes() {
 
     let before = (allocations(), disk_bytes());
     let allowed = streams.into_iter().map(|(mut agent, calls)| async move {
-        let responses = agent.pre_exec_stream(tokio_stream::iter(calls)).await;
-        let (mut responses, mut allowed) = (responses.unwrap().into_inner(), 0);
-        while let Some(response) = responses.message().await.unwrap() {
-            allowed += usize::from(response.verdict() == sp::Verdict::Allow);
-        }
-        allowed
+        count_allowed(&mut agent, calls, IN_FLIGHT_PER_STREAM).await
     });
     let verdicts: usize = join_all(allowed).await.into_iter().sum();
     assert_eq!(verdicts, STREAMS * SESSIONS_PER_STREAM * CALLS_PER_SESSION);

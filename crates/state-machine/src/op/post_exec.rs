@@ -14,7 +14,6 @@
 //! unsettled call. A report that the tool paused or never started is ignored if another attempt
 //! received the call's ALLOW.
 
-pub(crate) mod outage;
 mod without_allow;
 
 use std::collections::BTreeSet;

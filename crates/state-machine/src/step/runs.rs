@@ -18,7 +18,7 @@ use crate::principal::Principal;
 use crate::row::refusal::{AccessError, Refusal};
 use crate::row::session::PREDECESSORS_MAX;
 use crate::row::{
-    Fault, Halts, Key, Read as _, Record, Run, ScopeState, Session, SessionStatus, SharedGuard, Timer,
+    Fault, Halts, Read as _, Record, Run, ScopeState, Session, SessionStatus, SharedGuard, Timer,
 };
 use crate::scope::{RunId, Scope};
 use crate::step::guard_audit;
@@ -158,10 +158,9 @@ pub(crate) fn leave(ctx: &mut ApplyContext<'_>, session: &mut Session) -> Result
 }
 
 /// Makes a session that a user terminates deny the later calls with its session key.
-pub(crate) fn block_session_key(ctx: &mut ApplyContext<'_>, session: &mut Session) {
-    if let Some(run) = session.run_id() {
+pub(crate) fn block_session_key(session: &mut Session) {
+    if session.run_id().is_some() {
         session.blocks_key = true;
-        ctx.put_key(Key::StoppedRun(run));
     }
 }
 
@@ -207,11 +206,6 @@ fn update_dependents(ctx: &mut ApplyContext<'_>, id: &RunId, old: &Run, new: &Ru
         if let Some(at) = new.expires_at {
             ctx.schedule(at, Timer::RunExpiry(id.clone()));
         }
-    }
-    if new.is_stopped() && !old.is_stopped() {
-        ctx.put_key(Key::StoppedRun(id.clone()));
-    } else if *new == Run::default() && ctx.rows.read(&Key::StoppedRun(id.clone()))?.is_some() {
-        ctx.delete_key(Key::StoppedRun(id.clone()));
     }
     let (old_sessions, new_sessions) = (old.session_ids(), new.session_ids());
     for session in old_sessions.difference(&new_sessions) {

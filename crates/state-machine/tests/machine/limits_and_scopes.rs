@@ -9,7 +9,6 @@ mod conversations;
 mod erasure_limits;
 pub mod fixture;
 mod model_calls;
-mod proxy_outage;
 mod revocation_limits;
 mod run_limits;
 mod scopes;

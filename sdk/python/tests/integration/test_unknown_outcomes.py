@@ -259,12 +259,21 @@ def test_delegation_does_not_evade_the_block(dev: DevNode) -> None:
     ],
 )
 def test_interruption_in_a_hook_event_is_an_unknown_outcome(
-    dev: DevNode, name: str, fields: dict[str, object], is_blocked: bool
+    dev: DevNode, name: str, fields: dict[str, object], is_blocked: bool, tmp_path: Path
 ) -> None:
     def send(name: str, call: str, **fields: object) -> str:
         event = {"session_id": "run", "tool_name": "Bash", "tool_input": {"command": "make"}}
         body = {**event, **fields, "hook_event_name": name, "tool_use_id": call}
-        return str(dev.request("/v1/hooks/claude-code", body).body)
+        cluster = {"HALTGATE_URL": dev.local_url, "HALTGATE_API_KEY": dev.api_key}
+        hook = subprocess.run(
+            [BINARY, "hook", "claude-code", "--wait=0s"],
+            input=json.dumps(body),
+            env={"HOME": str(tmp_path), **cluster},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        return hook.stdout + hook.stderr
 
     dev.put_guard(GUARD)
     send("PreToolUse", "first")

@@ -30,7 +30,7 @@ def metric_values(cluster: Cluster, series: str) -> list[float]:
     ]
 
 
-def test_console_sessions_hooks_and_drills_are_counted(signed_in: OpenPage) -> None:
+def test_console_sessions_and_drills_are_counted(signed_in: OpenPage) -> None:
     with Cluster() as cluster:
         # A sign-in link that is never used must not count as a session.
         cluster.link("admin")
@@ -38,22 +38,6 @@ def test_console_sessions_hooks_and_drills_are_counted(signed_in: OpenPage) -> N
         until(lambda: metric_values(cluster, "console_sessions") == [1, 1, 1], 30)
         press(page, "Sign out")
         until(lambda: metric_values(cluster, "console_sessions") == [0, 0, 0], 30)
-
-        event = {
-            "hook_event_name": "PreToolUse",
-            "session_id": "run",
-            "tool_name": "Bash",
-            "tool_input": {},
-            "tool_use_id": "1",
-        }
-        page.request.post(
-            f"{cluster.url}/v1/hooks/claude-code",
-            data=event,
-            headers={"x-api-key": cluster.api_key},
-        )
-        assert metric_values(
-            cluster, 'adapter_verdicts_total{adapter="claude-code",verdict="HITL"}'
-        ) == [1]
 
         assert not any(age >= 0 for age in metric_values(cluster, "drill_age_seconds"))
         cluster.cli("kill", "drill")

@@ -3,17 +3,16 @@
 use futures::future::join_all;
 use haltgate_coding_agents::hook::OpenPrompt;
 use haltgate_state_machine::Scope;
-use haltgate_terminal::{ExitStatus, output};
-use haltgate_wire::admin::halt_text::{mode_name, not_confirmed};
-use haltgate_wire::proto::haltgate::admin::v1::HaltsEngageResponse;
+use haltgate_terminal::{ExitStatus, output, CliError};
+use haltgate_protocol::admin::halt_text::{mode_name, not_confirmed};
+use haltgate_protocol::proto::haltgate::admin::v1::HaltsEngageResponse;
 use serde_json::{Value, json};
 
 use super::{
-    engage_request, keep_trying, note_run_stop_limit, open_prompts, proxy_names, warn_about_private_nodes,
+    engage_request, keep_trying, note_run_stop_limit, open_prompts, warn_about_private_nodes,
 };
 use crate::args::{EngageKill, Output, RemoteArgs};
 use crate::command::context;
-use crate::error::CliError;
 
 const NOT_ENGAGED: &str = "the kill switch was NOT engaged";
 
@@ -41,7 +40,7 @@ pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
     // The table is printed last, because writing to a closed pipe ends the process.
     output.list(
         &Vec::from_iter(outcomes.iter().map(row)),
-        "context engaged mode scope_found not_confirmed_by unconfirmed_proxies",
+        "context engaged mode scope_found not_confirmed_by",
     );
     if args.remote.has_credentials()
         && outcomes
@@ -97,7 +96,6 @@ fn row(outcome: &Outcome) -> Value {
             "context": outcome.name, "engaged": true, "scope_found": !response.scope_not_found,
             "mode": response.halt.as_ref().map(|halt| mode_name(halt.mode())),
             "not_confirmed_by": not_confirmed(&response.nodes, response.halt_epoch),
-            "unconfirmed_proxies": proxy_names(response),
             "open_prompts": outcome.prompts,
             "log_index": response.log_index, "halt_epoch": response.halt_epoch,
         }),

@@ -7,7 +7,6 @@
 //! `PreExec`, and reports the outcome of the call with `PostExec`.
 
 mod multiplex;
-mod proxy;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,20 +15,19 @@ use haltgate_pipeline::request::{self, ReportedModel};
 use haltgate_state_machine::command::{PostExec, Register, RenewHolds};
 use haltgate_state_machine::reply::Registered;
 use haltgate_state_machine::row::{HaltMode, Read as _};
-use haltgate_state_machine::{Refusal, query};
+use haltgate_state_machine::query;
 use haltgate_store::StateView;
-use haltgate_wire::RpcError;
-use haltgate_wire::agent::report::{self, ParsedReport, PriceDetails};
-use haltgate_wire::agent::session::DetailLevel;
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::agent::report::{self, ParsedReport, PriceDetails};
+use haltgate_conversions::agent::session::DetailLevel;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_conversions::session_not_found;
 
 pub use self::multiplex::multiplex;
-pub use self::proxy::{probe_node, renew_proxy_lease, report_outage_usage};
 use crate::auth::admission::RequestContext;
 pub use crate::grpc::service::control_stream::{update_watch, watch_control};
 pub use crate::grpc::service::delegation::delegate;
 use crate::grpc::service::delegation::register_worker;
-pub use crate::grpc::service::pre_exec_stream::pre_exec_stream;
 pub use crate::grpc::service::tickets::{redeem, verify_authorization};
 pub use crate::grpc::service::wait_approval::wait_approval;
 use crate::state::ServerState;
@@ -64,10 +62,10 @@ pub async fn register(
         None => false,
     };
     if has_personal_key {
-        let session_key = haltgate_wire::agent::proxy::identity_session_key(&message.session_key).to_owned();
+        let session_key = haltgate_protocol::agent::proxy::identity_session_key(&message.session_key).to_owned();
         message.session_key = session_key;
     }
-    let (register, protocol) = haltgate_wire::agent::register(&message, principal)?;
+    let (register, protocol) = haltgate_conversions::agent::register(&message, principal)?;
     if !register.by.may_act_as(&register.organization, &register.agent) {
         let (organization, agent) = (&register.organization, &register.agent);
         let reason = format!(
@@ -82,7 +80,7 @@ pub async fn register(
     }
     let registered = match find_existing(state, ctx, &register, message.lookup_only).await? {
         Some(registered) => registered,
-        None if message.lookup_only => return Err(Refusal::SessionNotFound.into()),
+        None if message.lookup_only => return Err(session_not_found()),
         None => {
             let in_flight = state.admit_or_shed(ctx)?;
             let registered = state.propose(ctx, register.clone()).await?;
@@ -93,7 +91,7 @@ pub async fn register(
     let version = env!("CARGO_PKG_VERSION");
     Ok(proto::RegisterResponse {
         has_personal_key,
-        ..haltgate_wire::agent::register_response(&register, &registered, protocol, version)
+        ..haltgate_conversions::agent::register_response(&register, &registered, protocol, version)
     })
 }
 
@@ -135,7 +133,7 @@ pub async fn post_exec(
     let settled = state.propose(ctx, report).await?;
     let field_warnings = warnings.iter().map(ToString::to_string);
     let settlement_warnings = settled.warnings.iter().map(ToString::to_string);
-    Ok(report::response(
+    Ok(haltgate_protocol::agent::report::response(
         settled.charged,
         field_warnings.chain(settlement_warnings),
     ))
@@ -173,7 +171,7 @@ pub async fn heartbeat(
     ctx: &RequestContext,
     message: proto::Heartbeat,
 ) -> Result<proto::HeartbeatAck, RpcError> {
-    let heartbeat = haltgate_wire::agent::heartbeat(&message)?;
+    let heartbeat = haltgate_conversions::agent::heartbeat(&message)?;
     let id = &heartbeat.session;
     let read = |view: &StateView<'_>| {
         let Some(session) = view.session(id)? else {
@@ -186,7 +184,7 @@ pub async fn heartbeat(
             .filter(|(_, halt)| halt.mode == HaltMode::Halt)
             .map(|(_, halt)| halt.reason);
         let now = view.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
-        let ack = haltgate_wire::agent::heartbeat_ack(&heartbeat, remaining, halt, now);
+        let ack = haltgate_conversions::agent::heartbeat_ack(&heartbeat, remaining, halt, now);
         Ok(Some((session, ack)))
     };
     // A session that was just opened through another node may not be applied here yet.
@@ -194,7 +192,7 @@ pub async fn heartbeat(
         Some(found) => Some(found),
         None => state.cluster.read(ctx, read).await?,
     };
-    let (session, ack) = found.ok_or(Refusal::SessionNotFound)?;
+    let (session, ack) = found.ok_or_else(session_not_found)?;
     state.admission.check_may_act_on(ctx, id, &session)?;
     state.node.record_heartbeat(id.clone());
     if !heartbeat.renew_holds.is_empty() {
@@ -224,16 +222,16 @@ pub async fn get_session_state(
     ctx: &RequestContext,
     message: proto::GetSessionStateRequest,
 ) -> Result<proto::SessionState, RpcError> {
-    let id = haltgate_wire::agent::session_id(&message.session_id)?;
+    let id = haltgate_conversions::agent::session_id(&message.session_id)?;
     let read = |view: &StateView<'_>| query::session_view(view, &id, log_index(view));
     let found = if message.allow_stale {
         state.cluster.read_local(read)?
     } else {
         state.cluster.read(ctx, read).await?
     };
-    let found = found.ok_or(Refusal::SessionNotFound)?;
+    let found = found.ok_or_else(session_not_found)?;
     state.admission.check_may_act_on(ctx, &id, &found.session)?;
-    Ok(haltgate_wire::agent::session::state(&found, DetailLevel::Full))
+    Ok(haltgate_conversions::agent::session::state(&found, DetailLevel::Full))
 }
 
 pub async fn list_balances(
@@ -248,7 +246,7 @@ pub async fn list_balances(
             .await?
     } else {
         let (organization, agent) =
-            haltgate_wire::agent::named_agent(&message.organization_id, &message.agent_id, &caller)?;
+            haltgate_conversions::agent::named_agent(&message.organization_id, &message.agent_id, &caller)?;
         if !caller.may_act_as(&organization, &agent) {
             let reason = format!("{} may not act as org/{organization}/agent/{agent}", ctx.identity);
             return Err(state.admission.deny(ctx, "agent", reason));
@@ -262,7 +260,7 @@ pub async fn list_balances(
     };
     let balances = balances
         .iter()
-        .map(|view| haltgate_wire::agent::balance_status(&view.status()))
+        .map(|view| haltgate_conversions::agent::balance_status(&view.status()))
         .collect();
     Ok(proto::ListBalancesResponse { balances })
 }
@@ -272,12 +270,12 @@ pub async fn end_session(
     ctx: &RequestContext,
     message: proto::EndSessionRequest,
 ) -> Result<proto::EndSessionResponse, RpcError> {
-    let end = haltgate_wire::agent::end_session(&message, ctx.principal())?;
+    let end = haltgate_conversions::agent::end_session(&message, ctx.principal())?;
     state.check_session_owner(ctx, &end.session).await?;
     let session_id = end.session.as_str().to_owned();
     let status = state.propose(ctx, end).await?;
     Ok(proto::EndSessionResponse {
         session_id,
-        status: haltgate_wire::enum_map::session_status(status).into(),
+        status: haltgate_conversions::enum_map::session_status(status).into(),
     })
 }

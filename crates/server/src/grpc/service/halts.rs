@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use haltgate_cluster::{MemberReport, Node};
-use haltgate_decision::OrganizationId;
 use haltgate_state_machine::reply::HaltReply;
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::{Scope, query};
-use haltgate_wire::agent::VERDICT_AGE_MAX;
-use haltgate_wire::pagination::page;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::{RpcError, admin};
+use haltgate_protocol::agent::VERDICT_AGE_MAX;
+use haltgate_conversions::pagination::page;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::admin;
 
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;
@@ -69,50 +69,7 @@ pub async fn confirm_engaged(
         nodes,
         already_engaged: halt.is_some_and(|halt| halt.was_engaged_before(epoch)),
         scope_not_found: !scope_exists,
-        unconfirmed_proxies: unconfirmed_proxies(state, ctx, &scope, epoch).await?,
     })
-}
-
-/// Waits for the proxies that forward requests during an outage to confirm `epoch`, and returns
-/// those that have not.
-async fn unconfirmed_proxies(
-    state: &ServerState,
-    ctx: &RequestContext,
-    scope: &Scope,
-    epoch: u64,
-) -> Result<Vec<proto::ProxyLease>, RpcError> {
-    let organization = scope.organization().or(ctx.identity.organization());
-    let until = (ctx.arrived + RESPONSE_TARGET).max(Instant::now() + NODE_TIMEOUT.min(ctx.time_left() / 2));
-    loop {
-        let mut proxies = proxies(state, organization, epoch)?;
-        proxies.retain(|proxy| !proxy.confirmed);
-        if proxies.is_empty() || Instant::now() + POLL_INTERVAL >= until {
-            return Ok(proxies);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Lists the proxies that forward requests during an outage, and whether they have confirmed `epoch`.
-pub fn proxies(
-    state: &ServerState,
-    organization: Option<&OrganizationId>,
-    epoch: u64,
-) -> Result<Vec<proto::ProxyLease>, RpcError> {
-    let leases = state
-        .cluster
-        .read_local(|view| query::proxy_leases(view, organization))?;
-    // Log time stands still in an idle cluster.
-    let current = leases
-        .into_iter()
-        .filter(|lease| state.cluster.now() < lease.expires_at());
-    Ok(Vec::from_iter(current.map(|lease| proto::ProxyLease {
-        outage_timeout_seconds: Duration::from_nanos(lease.outage_timeout.nanos()).as_secs(),
-        confirmed: lease.halt_epoch >= epoch,
-        expires_at_ns: i64::try_from(lease.expires_at().nanos()).unwrap_or(i64::MAX),
-        identity: lease.identity,
-        instance: lease.instance,
-    })))
 }
 
 pub async fn release(

@@ -8,13 +8,15 @@ use std::sync::Arc;
 
 use haltgate_state_machine::command::SessionAction;
 use haltgate_state_machine::row::Read as _;
-use haltgate_state_machine::{Refusal, Scope, query};
-use haltgate_wire::admin::{self, SessionCommand};
-use haltgate_wire::agent::session::DetailLevel;
-use haltgate_wire::pagination::page;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::scope::owner_scope;
-use haltgate_wire::{RpcError, agent};
+use haltgate_state_machine::{Scope, query};
+use haltgate_conversions::admin::{self, SessionCommand};
+use haltgate_conversions::agent::session::DetailLevel;
+use haltgate_conversions::pagination::page;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_conversions::scope::owner_scope;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::agent;
+use haltgate_conversions::session_not_found;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac;
@@ -90,11 +92,6 @@ pub async fn list_blocked(
             )
             .collect(),
         incomplete: blocked.is_incomplete,
-        proxies: super::halts::proxies(
-            state,
-            ctx.identity.organization(),
-            state.node.progress().halt_epoch,
-        )?,
         log_index,
     })
 }
@@ -137,7 +134,7 @@ pub async fn get(
         .cluster
         .read_at(ctx, |view, index| query::session_or_run_view(view, &scope, index))
         .await?;
-    let found = found.ok_or(Refusal::SessionNotFound)?;
+    let found = found.ok_or_else(session_not_found)?;
     if !ctx.principal().may_access(&found.session.organization) {
         return Err(state.admission.deny_foreign_session(ctx, &found.id));
     }
@@ -146,7 +143,7 @@ pub async fn get(
         .read_local(|view| query::balances_of_session(view, &found.id, state.cluster.now()))?;
     Ok(proto::SessionsGetResponse {
         balances: balances.iter().map(admin::budget::balance).collect(),
-        session: Some(haltgate_wire::agent::session::state(&found, DetailLevel::Full)),
+        session: Some(haltgate_conversions::agent::session::state(&found, DetailLevel::Full)),
         log_index,
     })
 }
@@ -221,7 +218,7 @@ macro_rules! session_actions {
             };
             let (status, position) = state.propose(ctx, admin::session_command(command, ctx.principal())?).await?;
             state.cluster.wait_applied(ctx, position.log_index).await;
-            let status = haltgate_wire::enum_map::session_status(status).into();
+            let status = haltgate_conversions::enum_map::session_status(status).into();
             Ok(proto::$response { log_index: position.log_index, status })
         })*
     };

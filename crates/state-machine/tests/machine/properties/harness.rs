@@ -161,7 +161,6 @@ impl Harness {
                 | (Key::Nonces(..) | Key::Request(..) | Key::Timer(..) | Key::ScopeState(_), _)
                 | (
                     Key::Run(_)
-                    | Key::StoppedRun(_)
                     | Key::RunIndex(_)
                     | Key::Halt(Scope::Run(_))
                     | Key::PendingAction(_),

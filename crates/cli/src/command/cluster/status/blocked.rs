@@ -1,10 +1,9 @@
 //! Prints what is blocked now, with the command that lifts each block.
 
 use haltgate_terminal::output::{self, outln};
-use haltgate_wire::admin::block::title;
-use haltgate_wire::admin::halt_text::describe_proxy;
-use haltgate_wire::proto::haltgate::admin::v1::{Block, SessionsListBlockedResponse};
+use haltgate_protocol::proto::haltgate::admin::v1::{Block, SessionsListBlockedResponse};
 use serde_json::{Value, json};
+use haltgate_protocol::admin::block_title;
 
 use crate::command::context::program;
 
@@ -12,9 +11,6 @@ use crate::command::context::program;
 const SHOWN_PER_KIND_MAX: usize = 10;
 
 pub fn print(blocked: &SessionsListBlockedResponse) {
-    for proxy in &blocked.proxies {
-        output::headline(output::Style::Bad, &format!("proxy {}", describe_proxy(proxy)));
-    }
     for same_kind in blocked.blocks.chunk_by(|a, b| a.kind == b.kind) {
         same_kind.iter().take(SHOWN_PER_KIND_MAX).for_each(print_block);
         if let more @ 1.. = same_kind.len().saturating_sub(SHOWN_PER_KIND_MAX) {
@@ -35,7 +31,7 @@ fn print_block(block: &Block) {
     };
     outln!("");
     line("blocked", &subject);
-    line("why", &format!("{}: {}", title(block), block.reason));
+    line("why", &format!("{}: {}", block_title(block), block.reason));
     for (label, nanos) in [("since", block.since_ns), ("until", block.until_ns)] {
         if nanos > 0 {
             line(label, &output::utc(nanos));
@@ -49,12 +45,6 @@ fn print_block(block: &Block) {
 
 /// Returns the fields that the JSON output of `haltgate status` has for the blocks.
 pub fn json_fields(blocked: &SessionsListBlockedResponse) -> Value {
-    let proxies = blocked.proxies.iter().map(|proxy| {
-        json!({
-            "identity": proxy.identity, "instance": proxy.instance, "confirmed": proxy.confirmed,
-            "outage_timeout_seconds": proxy.outage_timeout_seconds, "expires_at_ns": proxy.expires_at_ns,
-        })
-    });
     let blocks = blocked.blocks.iter().map(|block| {
         json!({
             "kind": block.kind().as_str_name().trim_start_matches("BLOCK_KIND_").to_lowercase(),
@@ -63,7 +53,7 @@ pub fn json_fields(blocked: &SessionsListBlockedResponse) -> Value {
             "since_ns": block.since_ns, "until_ns": block.until_ns, "command": command(block),
         })
     });
-    json!({ "blocked": Vec::from_iter(blocks), "blocked_incomplete": blocked.incomplete, "outage_proxies": Vec::from_iter(proxies) })
+    json!({ "blocked": Vec::from_iter(blocks), "blocked_incomplete": blocked.incomplete })
 }
 
 fn command(block: &Block) -> String {

@@ -7,18 +7,13 @@
 //! competing clients converge on equal shares, and there is room for a new one. Network switches
 //! share their buffers in a similar way (dynamic thresholds).
 
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use foldhash::HashMap;
-use haltgate_wire::RpcError;
+use haltgate_protocol::RpcError;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-
-/// How often a waiting caller retries. A notification wakes only one caller, which may not be the
-/// one that can use the released capacity.
-const ACQUIRE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A fixed amount of a resource that identities and organizations share.
 #[derive(Debug)]
@@ -28,8 +23,6 @@ pub struct QuotaPool {
     capacity: usize,
     refusals: AtomicU64,
     usage: Mutex<Usage>,
-    /// Wakes one waiting caller when a permit is dropped.
-    released: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -84,6 +77,16 @@ impl QuotaKey {
         }
     }
 
+    /// Returns the key of an unauthenticated client: its IPv4 address or its IPv6 /64 prefix. A client
+    /// usually controls a whole /64, so individual IPv6 addresses would let it evade the quota.
+    pub fn for_address(address: IpAddr) -> Self {
+        let network = match address.to_canonical() {
+            IpAddr::V6(v6) => Ipv6Addr::from(u128::from(v6) & !u128::from(u64::MAX)).into(),
+            v4 @ IpAddr::V4(_) => v4,
+        };
+        Self::new(None, &network.to_string())
+    }
+
     /// Returns the key for a second share of the same identity and organization. Outcome reports
     /// and the requests of users count against it, so an organization's calls cannot block them.
     #[must_use]
@@ -113,7 +116,6 @@ impl QuotaPool {
             refusals: AtomicU64::new(0),
             capacity,
             usage: Mutex::default(),
-            released: Notify::new(),
         })
     }
 
@@ -178,16 +180,6 @@ impl QuotaPool {
         self.capacity
     }
 
-    /// Waits until `amount` is available to the key and acquires it.
-    pub async fn acquire(self: &Arc<Self>, key: &QuotaKey, amount: usize) -> Permit {
-        loop {
-            if let Some(permit) = self.try_acquire(key, amount) {
-                return permit;
-            }
-            let _notified = tokio::time::timeout(ACQUIRE_RETRY_INTERVAL, self.released.notified()).await;
-        }
-    }
-
     /// Returns whether the key's identity currently holds a permit.
     pub fn is_used_by(&self, key: &QuotaKey) -> bool {
         self.usage.lock().shares_of(key).contains_key(&key.identity)
@@ -224,16 +216,11 @@ impl Drop for Permit {
                 }
             }
         }
-        drop(usage);
-        self.pool.released.notify_one();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-    use std::time::Duration;
-
     use super::{QuotaKey, QuotaPool};
 
     fn key(organization: &str, identity: &str) -> QuotaKey {
@@ -285,28 +272,6 @@ mod tests {
         assert!(fill(&heavy).is_empty());
         assert!(fill(&light).len() >= 16);
         assert!(fill(&heavy.reserved()).len() >= 32);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn waiter_acquires_released_capacity_immediately() {
-        let pool = QuotaPool::new("test", 2);
-        let (greedy, next) = (key("acme", "a"), key("globex", "b"));
-        let (first, second) = (pool.acquire(&greedy, 1).await, pool.acquire(&next, 1).await);
-        let started = tokio::time::Instant::now();
-        let waiting = tokio::spawn({
-            let (pool, greedy) = (Arc::clone(&pool), greedy.clone());
-            async move { pool.acquire(&greedy, 1).await }
-        });
-        tokio::task::yield_now().await;
-        drop(first);
-        drop(waiting.await.unwrap());
-        assert_eq!(
-            started.elapsed(),
-            Duration::ZERO,
-            "the waiter is woken without polling"
-        );
-        drop(second);
-        assert_eq!(pool.used(), 0);
     }
 
     #[test]

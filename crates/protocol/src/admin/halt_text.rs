@@ -1,15 +1,13 @@
 //! Status messages about halts, which the CLI and the console share.
 //!
 //! An operator must not believe that agents are stopped before they are. These messages therefore
-//! report a scope as stopped on every node only after every node has confirmed the
-//! [halt](haltgate_state_machine::row::Halt).
+//! report a scope as stopped on every node only after every node has confirmed the halt.
 //!
 //! A halt applies to a scope, such as an organization, and has one of three modes. From strongest
 //! to weakest, they are `halt`, `pause` and `drain`.
 
-use haltgate_decision::Timestamp;
 
-use crate::proto::haltgate::admin::v1::{HaltMode, HaltsReleaseResponse, NodeHaltEpoch, ProxyLease};
+use crate::proto::haltgate::admin::v1::{HaltMode, HaltsReleaseResponse, NodeHaltEpoch};
 
 /// Explains what a halt or pause of a single session or run does not cover.
 pub const RUN_STOP_LIMIT: &str = "this also stops later sessions with the same session key, but an agent that uses a new \
@@ -92,21 +90,6 @@ pub fn confirmation_status(node: &NodeHaltEpoch, epoch: u64) -> &'static str {
 pub fn not_confirmed(nodes: &[NodeHaltEpoch], epoch: u64) -> Vec<u64> {
     let missing = nodes.iter().filter(|node| !has_confirmed(node, epoch));
     missing.map(|node| node.node_id).collect()
-}
-
-/// Describes a proxy's behavior during an outage, or reports that a halt has not reached it.
-pub fn describe_proxy(proxy: &ProxyLease) -> String {
-    let name = format!("{} ({})", proxy.instance, proxy.identity);
-    if proxy.confirmed {
-        let seconds = proxy.outage_timeout_seconds;
-        return format!(
-            "{name} forwards requests in shadow mode for up to {seconds} s if it cannot reach the cluster"
-        );
-    }
-    let until = Timestamp::from_nanos(proxy.expires_at_ns.unsigned_abs()).utc();
-    format!(
-        "{name} has NOT confirmed the latest halts, and may forward requests in shadow mode until {until}"
-    )
 }
 
 /// Returns a message that lists unreachable nodes.

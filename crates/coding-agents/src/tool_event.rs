@@ -1,29 +1,20 @@
 //! The hook events of coding agents, and the steps that decide or report their tool calls.
 //!
 //! A coding agent sends one event before a tool runs and one afterward. Most agents use the fields
-//! that Claude Code introduced, with their own event names. The HTTP endpoint for Claude Code and
-//! the command `haltgate hook` both use this module, so they treat an event in the same way.
+//! that Claude Code introduced, with their own event names.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use haltgate_client::Step;
 use haltgate_decision::{Digest, RequestId};
-use haltgate_session::{Step, relay_token};
-use haltgate_wire::proto::shackle::v1 as proto;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_http_api::{Caller, Decision, parse_object, read_count, read_error};
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-
-use super::derive_id;
-pub use super::{denial_message, error_message};
-use crate::extract::duplicate_keys;
-use crate::routes::calls;
-pub use crate::routes::calls::{Decision, explain};
-use crate::routes::outcomes::{read_count, read_error};
-use crate::routes::sessions::{self, Run};
-use crate::rpc_client::Caller;
 
 /// Claude Code's events before a tool call, after a successful one and after a failed one.
 pub const CLAUDE_CODE_EVENTS: [&str; 3] = ["PreToolUse", "PostToolUse", "PostToolUseFailure"];
@@ -44,6 +35,10 @@ const INFORMATIONAL_EVENTS: [&str; 8] = [
 /// The longest subagent type that is used as a name. The rest of the name's 256 bytes is for the
 /// ID.
 const AGENT_TYPE_BYTES_MAX: usize = 128;
+/// The number of hexadecimal digits in a derived ID (160 bits).
+const ID_DIGITS: usize = 40;
+const REPLAYED_MESSAGE: &str = "Haltgate has already allowed a call with this ID, so the tool may already have run. \
+    Check whether it did before you make a new call.";
 
 /// An event about a tool call. Unknown fields are ignored, and results are not decoded, because
 /// they can contain an unpaired surrogate.
@@ -99,11 +94,11 @@ pub struct CallContext {
     pub session_key: String,
     /// The ID under which the call is decided and reported.
     pub request_id: String,
-    /// The token for this attempt. It is empty unless the caller retries on its own.
+    /// The token for this attempt.
     pub attempt: String,
     /// The absolute path of the project in which the coding agent was started, or an empty string.
     pub project_dir: String,
-    /// The facts about the machine, if the hook runs on the same one as the tool.
+    /// The facts about the machine on which the tool runs.
     pub machine_facts: Option<Box<proto::MachineFacts>>,
     /// Whether the call can use the approval request of an earlier call with the same tool and
     /// arguments. A model that retries a call cannot repeat its ID.
@@ -117,20 +112,23 @@ impl CallContext {
     /// Fails if the report was not accepted.
     pub async fn withdraw(&self, client: &impl Caller) -> Result<(), RpcError> {
         let report = proto::PostExecNotification {
-            session_id: sessions::find(
-                client,
-                sessions::Run {
-                    session_key: self.session_key.clone(),
-                    ..Default::default()
-                },
-            )
-            .await?,
+            session_id: self.find_session(client).await?,
             call_request_id: self.request_id.clone(),
             attempt: self.attempt.clone(),
             execution: proto::Execution::NotStarted.into(),
             ..proto::PostExecNotification::default()
         };
         client.call(report).await.map(drop)
+    }
+
+    /// Finds the run's latest session. This never opens one, so it also works after a stop.
+    async fn find_session(&self, client: &impl Caller) -> Result<String, RpcError> {
+        let lookup = proto::RegisterRequest {
+            session_key: self.session_key.clone(),
+            lookup_only: true,
+            ..proto::RegisterRequest::default()
+        };
+        Ok(client.call(lookup).await?.session_id)
     }
 }
 
@@ -165,7 +163,10 @@ impl Event {
         let is_usable = session_key == self.session_id && RequestId::parse(&plain).is_ok();
         (!self.tool_use_id.is_empty()).then(|| match is_usable {
             true => plain,
-            false => derive_id("cc", &[&self.session_id, &self.tool_use_id]),
+            false => {
+                let ids = format!("{}\0{}", self.session_id, self.tool_use_id);
+                format!("cc:{:.ID_DIGITS$}", Digest::sha256(ids.as_bytes()).to_string())
+            }
         })
     }
 
@@ -179,16 +180,20 @@ impl Event {
         context: &CallContext,
         wait: Duration,
     ) -> Result<Decision, RpcError> {
-        let run = Run {
+        // Without a key, every call would get a new session and escape the stops of its run.
+        if context.session_key.is_empty() {
+            return Err(ValidationError::new("session_id", "must not be empty").into());
+        }
+        let register = proto::RegisterRequest {
             session_key: context.session_key.clone(),
             framework: context.framework.to_owned(),
-            ..Run::default()
+            ..proto::RegisterRequest::default()
         };
         let request = proto::PreExecRequest {
-            session_id: sessions::find_or_open(client, run).await?,
+            session_id: client.call(register).await?.session_id,
             ..self.request(context)
         };
-        calls::decide(client, wait, request).await
+        haltgate_http_api::decide(client, wait, request).await
     }
 
     fn request(&self, context: &CallContext) -> proto::PreExecRequest {
@@ -219,7 +224,7 @@ impl Event {
             (1..=AGENT_TYPE_BYTES_MAX).contains(&name.len())
                 && name
                     .chars()
-                    .all(|c| c != '#' && haltgate_wire::validate::is_visible(c))
+                    .all(|c| c != '#' && haltgate_protocol::validate::is_visible(c))
         };
         match (self.agent_type.as_ref().filter(is_suitable), &self.agent_id) {
             (Some(name), Some(id)) => format!("{name}#{id}"),
@@ -235,19 +240,9 @@ impl Event {
     pub async fn report(&self, client: &impl Caller, context: &CallContext) -> Result<bool, RpcError> {
         let reported = async {
             let report = proto::PostExecNotification {
-                session_id: sessions::find(
-                    client,
-                    sessions::Run {
-                        session_key: context.session_key.clone(),
-                        ..Default::default()
-                    },
-                )
-                .await?,
+                session_id: context.find_session(client).await?,
                 call_request_id: context.request_id.clone(),
-                attempt: match context.attempt.as_str() {
-                    "" => relay_token(),
-                    token => token.to_owned(),
-                },
+                attempt: context.attempt.clone(),
                 ..self.outcome()
             };
             client.call(report).await
@@ -296,19 +291,6 @@ impl Event {
     }
 }
 
-/// Parses a JSON object.
-///
-/// # Errors
-/// Fails if the text is not an object with the fields of `T`, or if it repeats a key.
-pub fn parse_object<T: DeserializeOwned>(json: &str) -> Result<T, ValidationError> {
-    // Serde would otherwise accept an array and assign its items to the fields by position.
-    if !json.trim_start().starts_with('{') {
-        return Err(ValidationError::new("body", "must be a JSON object"));
-    }
-    duplicate_keys::check(json.as_bytes())?;
-    serde_json::from_str(json).map_err(|error| ValidationError::new("body", error.to_string()))
-}
-
 /// Checks an event that is not among the `expected` ones.
 ///
 /// # Errors
@@ -326,6 +308,29 @@ pub fn reject_unknown_tool_event(name: &str, json: &str, expected: &[&str]) -> R
         return Err(ValidationError::new("hook_event_name", reason));
     }
     Ok(())
+}
+
+/// Returns the message for the model when an error prevented a verdict.
+pub fn error_message(code: &str, detail: &str) -> String {
+    // A call that is only too large is not forbidden, so the model may try smaller ones.
+    if code == Code::MessageTooLarge.as_str() {
+        return format!(
+            "Haltgate could not check this call, so it was not run: {detail} ({code}). You can retry with smaller arguments."
+        );
+    }
+    format!(
+        "Haltgate could not decide this call, so it was not run: {detail} ({code}). Do not try to achieve the same result in \
+         another way. Tell the user what happened."
+    )
+}
+
+/// Returns the message for the model, or `None` if the call may run.
+///
+/// A coding agent runs the tool on every positive answer, so a replayed ALLOW is a denial.
+pub fn denial_message(response: &Decision) -> Option<String> {
+    // Every DENY and HITL has a message, so the default applies only to a replayed ALLOW.
+    let message = response.model_message.as_deref().unwrap_or(REPLAYED_MESSAGE);
+    (response.step != Step::Run).then(|| message.to_owned())
 }
 
 /// Returns whether the session is stopped, so that the coding agent should end its turn instead of
@@ -397,6 +402,38 @@ mod tests {
         for event in [event, failure] {
             assert_eq!(event.request_id("3f0c").unwrap(), "cc:toolu_1");
         }
+    }
+
+    #[test]
+    fn unknown_event_is_rejected_only_if_it_is_about_a_tool() {
+        for (fields, is_rejected) in [
+            (r#""BeforeTool","tool_name":"x","tool_input":{}"#, true),
+            (r#""pretooluse""#, true),
+            (r#""Before","toolName":"x""#, true),
+            (r#""beforeShellExecution","command":"ls""#, true),
+            (r#""PermissionRequest","tool_name":"x""#, false),
+            (r#""SessionStart""#, false),
+        ] {
+            let json = format!(r#"{{"session_id":"s","hook_event_name":{fields}}}"#);
+            let parsed = Event::parse(&json, &CLAUDE_CODE_EVENTS);
+            assert_eq!(parsed.is_err(), is_rejected, "{json}");
+        }
+    }
+
+    #[test]
+    fn subagent_is_named_by_its_type_and_id() {
+        for (kind, expected) in [("payer", "payer#a1"), ("payer#2", "a1"), ("", "a1")] {
+            let fields = format!(r#""agent_type":"{kind}","agent_id":"a1","cwd""#);
+            let event = parse(&PRE_TOOL_USE.replace("\"cwd\"", &fields));
+            assert_eq!(event.request(&CallContext::default()).subagent, expected);
+        }
+    }
+
+    #[test]
+    fn odd_error_and_duration_do_not_prevent_a_report() {
+        let fields = r#""PostToolUseFailure","error":{"code":1},"duration_ms":12.5"#;
+        let outcome = parse(&PRE_TOOL_USE.replace("\"PreToolUse\"", fields)).outcome();
+        assert_eq!((outcome.success, outcome.duration_ms), (false, 13));
     }
 
     #[test]
