@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::Value;
 
 use crate::audit_export::{AuditEntry, at};

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use haltgate_client::{Client, Registration, nonce, request_id};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use tokio::task::JoinHandle;
 
 use crate::cluster::Cluster;

@@ -2,7 +2,7 @@
 
 import re
 
-LAYOUT_FILE = "crates/wire/src/guard_config/file.rs"
+LAYOUT_FILE = "crates/protocol/src/guard_config/file.rs"
 
 
 def tables_by_key(source):

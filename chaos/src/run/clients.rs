@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use haltgate_client::{Pool, request_id};
 use haltgate_decision::NanoUsd;
-use haltgate_wire::admin::budget;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::rpc::Unary;
+use haltgate_protocol::admin::budget;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::rpc::Unary;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 

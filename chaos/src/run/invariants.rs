@@ -7,8 +7,8 @@
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 use super::clients::{COST_NANOS, ClientHistory, FUNDS_NANOS};
 use super::{linearizability, spawn_named};

@@ -18,8 +18,8 @@ use std::time::Duration;
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register};
 use haltgate_client::{Call, Client, RunError, ToolOutput, nonce, request_id};
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use serde_json::json;
 
 /// Starts a cluster in which the organization `acme` has a budget and the given guard (its limits

@@ -19,16 +19,16 @@ use std::time::{Duration, Instant};
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, haltgate};
 use chaos::grpc_requests::{register, search_call};
 use haltgate_client::{Registration, request_id};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_client::AuditClient;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::cluster_client::ClusterClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::sessions_client::SessionsClient;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_client::AuditClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Status};
 
@@ -468,7 +468,7 @@ async fn send_rpc(rpc: &str, channel: Channel, session: &str) -> Result<(), Stat
             halts.release(release).await.map(drop)
         }
         "Budgets.Set" => budgets
-            .set(haltgate_wire::admin::budget::set_request(
+            .set(haltgate_protocol::admin::budget::set_request(
                 request_id,
                 "org/acme/budget/total",
                 "1",

@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, haltgate};
 use chaos::grpc_requests::{put_guard, register, search_call};
 use haltgate_client::{Client, request_id};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::Value;
 use tokio::task::JoinSet;
 

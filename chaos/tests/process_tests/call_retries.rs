@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use haltgate_client::{Client, Registration, nonce, request_id};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 struct Agent {
     client: Client,

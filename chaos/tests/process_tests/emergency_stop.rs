@@ -7,7 +7,7 @@ use std::time::Duration;
 use chaos::cluster::{Cluster, haltgate};
 use chaos::grpc_requests::register;
 use haltgate_client::{Call, RunError, ToolOutput, nonce, request_id};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,7 +14,7 @@ use chaos::audit_checks;
 use chaos::background_load::{CallRecord, Load, LoadConfig};
 use chaos::cluster::Cluster;
 use haltgate_client::request_id;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 
 use crate::fsync::Strace;
 

@@ -18,7 +18,7 @@ use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{register, search_call};
 use haltgate_client::{Registration, request_id};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 use crate::mass_expiry::start_all;
 

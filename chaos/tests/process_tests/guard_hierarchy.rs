@@ -9,7 +9,7 @@ use std::time::Duration;
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register};
 use haltgate_client::{nonce, request_id};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 const CENT_IN_NANOS: i64 = 10_000_000;
 

@@ -8,11 +8,11 @@
 
 use chaos::cluster::Cluster;
 use haltgate_client::{Registration, nonce, request_id};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use tonic::{Code, Status};
 
 const INVALID_USD: [f64; 6] = [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1e-9, 1e308, 1e-10];
@@ -91,7 +91,7 @@ async fn invalid_amounts_are_rejected_without_writes() {
         }
         for amount in ["NaN", "inf", "1e308", "--1"] {
             let set =
-                haltgate_wire::admin::budget::set_request(request_id(), "org/acme/budget/total", amount);
+                haltgate_protocol::admin::budget::set_request(request_id(), "org/acme/budget/total", amount);
             assert_invalid(BudgetsClient::new(admin.channel()).set(set).await, amount);
             let add = admin::BudgetsAddRequest {
                 request_id: request_id(),

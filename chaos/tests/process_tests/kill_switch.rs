@@ -17,7 +17,7 @@ use chaos::background_load::{CallRecord, Load, LoadConfig};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{register, search_call};
 use haltgate_client::{Client, Registration};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 /// Returns a load of about 200 calls per second.
 fn load_config() -> LoadConfig {

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{engage, large_guard, register, search_call};
 use haltgate_client::{Client, nonce, request_id};
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use tokio::task::JoinSet;
 
 /// The number of pending calls, each with parameters close to the size limit.

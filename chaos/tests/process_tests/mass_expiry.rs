@@ -21,8 +21,8 @@ use chaos::background_load::{Load, LoadConfig, ResponseRecord, percentiles};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{register, search_call};
 use haltgate_client::request_id;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, IteratorMode, Options, WriteBatch, WriteOptions};
 
 use crate::noisy_neighbor::memory;

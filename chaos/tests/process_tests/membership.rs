@@ -56,7 +56,7 @@ fn cluster_with_spare_node() -> Cluster {
 /// Performs the steps of `haltgate cluster join` manually.
 #[tokio::test(flavor = "multi_thread")]
 async fn learner_becomes_voter_when_promoted() {
-    use haltgate_wire::proto::haltgate::admin::v1 as admin;
+    use haltgate_protocol::proto::haltgate::admin::v1 as admin;
     let mut cluster = cluster_with_spare_node();
     cluster.start(3);
     let raft_id = cluster.wait_for("the node's status", || {
@@ -190,7 +190,7 @@ fn voters(cluster: &Cluster, node: usize) -> Option<usize> {
 }
 
 async fn remove(cluster: &Cluster, leader: usize, raft_id: u64) {
-    use haltgate_wire::proto::haltgate::admin::v1 as admin;
+    use haltgate_protocol::proto::haltgate::admin::v1 as admin;
     let request = admin::ClusterRemoveRequest {
         request_id: haltgate_client::request_id(),
         raft_id,
@@ -290,7 +290,7 @@ async fn try_remove(
     force: bool,
     timeout: Duration,
 ) -> Result<(), tonic::Status> {
-    use haltgate_wire::proto::haltgate::admin::v1 as admin;
+    use haltgate_protocol::proto::haltgate::admin::v1 as admin;
     let mut request = tonic::Request::new(admin::ClusterRemoveRequest {
         request_id: haltgate_client::request_id(),
         raft_id,

@@ -28,8 +28,8 @@ use chaos::cluster::{Cluster, memory_mib};
 use chaos::grpc_requests::search_call;
 use futures::future::join_all;
 use haltgate_client::request_id;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use tokio::runtime::Runtime;
 
 const LEGITIMATE_AGENTS: usize = 10;

@@ -15,8 +15,8 @@ use std::time::Duration;
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::put_guard;
 use haltgate_client::{Call, Registration, RunError, ToolOutput, request_id};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register, search_call};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
 
 use crate::clock_skew::{HOUR, start_ahead};

@@ -22,7 +22,7 @@ use chaos::audit_export::{self, AuditEntry};
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register, search_call};
 use haltgate_client::request_id;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::Value;
 
 use crate::runbook_helpers::{run_expecting, run_runbook, shell};

@@ -21,7 +21,7 @@ use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, binary, next_binary};
 use chaos::grpc_requests::register;
 use haltgate_client::request_id;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use chaos::cluster::Cluster;
 use haltgate_client::{Client, Registration, nonce, request_id};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use tokio::sync::Barrier;
 
 const CLIENTS: usize = 64;

@@ -15,8 +15,8 @@ use chaos::cluster::{Cluster, WAIT_TIMEOUT, binary};
 use chaos::grpc_requests::{register, search_call};
 use futures::future::join_all;
 use haltgate_client::{Client, Registration, request_id};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
 
 /// Runs a shell command as the admin in the cluster's directory, and returns its exit code and

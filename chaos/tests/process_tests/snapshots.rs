@@ -8,7 +8,7 @@ use chaos::audit_checks;
 use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::Cluster;
 use haltgate_client::request_id;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_follower_rejoins_from_snapshot() {

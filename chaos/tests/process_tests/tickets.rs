@@ -7,8 +7,8 @@ use std::time::Duration;
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register};
 use haltgate_client::{nonce, request_id, ticket_origin};
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ticket_is_redeemed_once_across_nodes_and_failover() {

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{register, search_call};
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use opentelemetry_proto::tonic::collector::trace::v1 as collector;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,

@@ -241,7 +241,7 @@ async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
         checkpoint(&cluster, 0)
     });
     let get_checkpoint = async |caller, size| {
-        let request = haltgate_wire::proto::haltgate::audit::v1::AuditGetCheckpointRequest { size };
+        let request = haltgate_protocol::proto::haltgate::audit::v1::AuditGetCheckpointRequest { size };
         cluster
             .pool_on(1, caller)
             .call(&request, chaos::cluster::WAIT_TIMEOUT)

@@ -11,9 +11,9 @@ use haltgate_client::remote::Remote;
 use haltgate_decision::Digest;
 use haltgate_state_machine::Guard;
 use haltgate_terminal::file_error;
-use haltgate_wire::audit_export::Line;
-use haltgate_wire::proto::haltgate::admin::v1::GuardsListRequest;
-use haltgate_wire::proto::haltgate::audit::v1::{AuditGetEntryRequest, AuditSearchRequest};
+use haltgate_protocol::audit_export::Line;
+use haltgate_protocol::proto::haltgate::admin::v1::GuardsListRequest;
+use haltgate_protocol::proto::haltgate::audit::v1::{AuditGetEntryRequest, AuditSearchRequest};
 
 use crate::error::ToolError;
 
@@ -73,11 +73,11 @@ pub async fn fetch(remote: &Remote, sequence: u64) -> Result<FoundEntry, ToolErr
             sign: false,
         })
         .await?;
-    let entry = haltgate_wire::audit::entry(&response.entry.unwrap_or_default())
+    let entry = haltgate_protocol::audit::entry(&response.entry.unwrap_or_default())
         .map_err(ToolError::InvalidResponse)?;
     if DecisionInputs::from_entry(&entry).is_some_and(|inputs| !inputs.metadata.rules.is_empty()) {
         for listed in remote.list(GuardsListRequest::default()).await? {
-            if let Ok(guard) = haltgate_wire::guard_config::guard(&listed.config.unwrap_or_default()) {
+            if let Ok(guard) = haltgate_conversions::guard_config::guard(&listed.config.unwrap_or_default()) {
                 guards.insert(guard.digest(), guard);
             }
         }
@@ -105,7 +105,7 @@ async fn fetch_approvers(remote: &Remote, entry: &Entry) -> Option<String> {
         .into_iter()
         .filter_map(|hit| hit.entry)
         .find(|decision| decision.sequence < entry.sequence)?;
-    approvers(&haltgate_wire::audit::entry(&decision).ok()?)
+    approvers(&haltgate_protocol::audit::entry(&decision).ok()?)
 }
 
 /// Returns the users who approved a call, or `None` if the decision was not to approve it.

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use haltgate_audit::{Entry, PublicKey};
 use haltgate_client::remote::Remote;
-use haltgate_local_node::files::AtomicFile;
+use haltgate_connection::files::AtomicFile;
 use haltgate_terminal::{file_error, progress};
-use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
-use haltgate_wire::proto::haltgate::audit::v1 as proto;
-use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_protocol::audit_export::{EntryLine, KeyLine, Line, SealLine};
+use haltgate_protocol::proto::haltgate::audit::v1 as proto;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
 use tokio::time::Instant;
 
 use crate::checkpoint;
@@ -110,7 +110,7 @@ impl<'p> Export<'p> {
                 self.unsealed.push_back(entry);
             }
             Some(Item::Seal(message)) => {
-                let seal = haltgate_wire::audit::seal(&message).map_err(ToolError::InvalidResponse)?;
+                let seal = haltgate_protocol::audit::seal(&message).map_err(ToolError::InvalidResponse)?;
                 while let Some(entry) = self.unsealed.pop_front_if(|entry| entry.sequence <= seal.to) {
                     self.write(&Line::Entry(Box::new(EntryLine::from(&entry))))?;
                 }

@@ -11,7 +11,7 @@ use haltgate_audit::transparency::merkle::Prover;
 use haltgate_audit::transparency::witness::Inclusion;
 use haltgate_audit::{Checkpoint, Entry, WitnessKey, canonical_encoding};
 use haltgate_terminal::{file_error, input_file};
-use haltgate_wire::audit_export::{EntryLine, Line};
+use haltgate_protocol::audit_export::{EntryLine, Line};
 use serde_json::json;
 
 use crate::error::ToolError;

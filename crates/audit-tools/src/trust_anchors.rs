@@ -8,7 +8,7 @@ use std::path::Path;
 
 use haltgate_audit::{Checkpoint, KeyRing, WitnessKey};
 use haltgate_terminal::{file_error, input_file, output};
-use haltgate_wire::audit_export::{KeyLine, unhex_array};
+use haltgate_protocol::audit_export::{KeyLine, unhex_array};
 
 use crate::error::ToolError;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use haltgate_wire::rpc::NOT_LEADER_HEADER;
+use haltgate_protocol::rpc::NOT_LEADER_HEADER;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::client::Grpc;

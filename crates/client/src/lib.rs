@@ -13,7 +13,7 @@
 //! a request on other nodes with the same request ID. Administrative tools use [`remote`].
 //!
 //! Connections, retries and failover belong here. The handling of verdicts and approvals belongs in
-//! `session`, and the messages in `wire`.
+//! `guarded-call`, and the messages in `protocol`.
 //!
 //! # Example
 //!
@@ -88,14 +88,15 @@ pub use bearer_token::{TokenFile, TokenSource};
 pub use client::{Client, Settlement};
 pub use connection_pool::Pool;
 pub use haltgate_decision::NanoUsd;
-pub use haltgate_session::{
+pub use haltgate_guarded_call::{
     ALREADY_ALLOWED, AllowedCall, Attempt, Call, Denial, GuardedSession, OutcomeReport, Registration,
     RunError, Step, ToolOutput, UNAVAILABLE, Wait, attempt_token, call_id, needs_registration, nonce,
     relay_token, request_id,
 };
-pub use haltgate_wire::RpcError;
-pub use haltgate_wire::agent::ticket::{Ticket, origin as ticket_origin};
-pub use haltgate_wire::proto::shackle::v1::{GuardConfig, ToolList};
+pub use haltgate_protocol::RpcError;
+pub use haltgate_audit::Ticket;
+pub use haltgate_protocol::agent::ticket_origin;
+pub use haltgate_protocol::proto::shackle::v1::{GuardConfig, ToolList};
 pub use status::error_detail;
 pub use tls::{Credentials, OpenError};
 

@@ -4,8 +4,8 @@
 //! the sidecar all receive their verdicts through this check. See
 //! `docs/reference/shackle-conformance.md`.
 
-use haltgate_session::MALFORMED_REASON_PREFIX;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_guarded_call::MALFORMED_REASON_PREFIX;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 /// The number of characters of a reason code that are kept.
 const REASON_CHARS_MAX: usize = 200;
@@ -44,7 +44,7 @@ pub fn sanitize(request: &sp::PreExecRequest, response: &mut sp::PreExecResponse
 
 #[cfg(test)]
 mod tests {
-    use haltgate_session::{Attempt, Step};
+    use haltgate_guarded_call::{Attempt, Step};
 
     use super::{sanitize, sp};
 

@@ -14,12 +14,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use haltgate_decision::NanoUsd;
-use haltgate_wire::error::METADATA_KEY;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::multiplex_request::Request as Item;
-use haltgate_wire::proto::shackle::v1::multiplex_response::Result as Outcome;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use haltgate_wire::rpc::{NOT_LEADER_HEADER, Unary};
+use haltgate_protocol::error::METADATA_KEY;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::multiplex_request::Request as Item;
+use haltgate_protocol::proto::shackle::v1::multiplex_response::Result as Outcome;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::rpc::{NOT_LEADER_HEADER, Unary};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
@@ -101,7 +101,7 @@ impl Streams {
             Outcome::PreExec(verdict) => Box::new(Response::new(verdict)),
             Outcome::PostExec(result) => {
                 let charged = NanoUsd::new(result.charged_nanos);
-                Box::new(haltgate_wire::agent::report::response(charged, result.warnings))
+                Box::new(haltgate_protocol::agent::report::response(charged, result.warnings))
             }
             Outcome::Error(error) => return Some(Err(to_status(error))),
         };

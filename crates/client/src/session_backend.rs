@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::TryFutureExt as _;
 use haltgate_decision::Reason;
-use haltgate_session::{Backend, BackendFuture, GuardedSession, Registration};
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_guarded_call::{Backend, BackendFuture, GuardedSession, Registration};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use tonic::Status;
 
 use crate::client::Client;
@@ -54,7 +54,7 @@ impl Client {
         Ok(GuardedSession::new(backend, session_id, stop))
     }
 
-    /// Returns this client as the source of verdicts for [`OutcomeReport::ask`](haltgate_session::OutcomeReport::ask).
+    /// Returns this client as the source of verdicts for [`OutcomeReport::ask`](haltgate_guarded_call::OutcomeReport::ask).
     pub fn backend(&self) -> Arc<dyn Backend> {
         Arc::new(ClusterBackend {
             client: self.clone(),

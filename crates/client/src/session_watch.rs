@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use haltgate_session::Stop;
-use haltgate_wire::agent::WATCHED_SESSIONS_MAX;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_guarded_call::Stop;
+use haltgate_protocol::agent::WATCHED_SESSIONS_MAX;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -133,8 +133,8 @@ fn take_batch(sessions: &mut BTreeSet<String>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use haltgate_wire::proto::shackle::v1::ControlKind::{Abort, Halt, Pause, Ready};
-    use haltgate_wire::proto::shackle::v1::WatchControlResponse;
+    use haltgate_protocol::proto::shackle::v1::ControlKind::{Abort, Halt, Pause, Ready};
+    use haltgate_protocol::proto::shackle::v1::WatchControlResponse;
 
     use super::WatchedSessions;
 

@@ -1,6 +1,6 @@
 //! Reads the details of a failed request.
 
-use haltgate_wire::proto::haltgate::error::v1::Error;
+use haltgate_protocol::proto::haltgate::error::v1::Error;
 use prost::Message as _;
 use tonic::Status;
 

@@ -3,8 +3,8 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use haltgate_wire::RpcError;
-use haltgate_wire::rpc::{Rpc, UNANSWERED_CALLS_HEADER, UNANSWERED_CALLS_MAX};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::rpc::{Rpc, UNANSWERED_CALLS_HEADER, UNANSWERED_CALLS_MAX};
 use tonic::metadata::MetadataMap;
 use tonic::{Response, Status};
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use tonic::{Code, Status, Streaming};
 
 use crate::client::Client;

@@ -5,7 +5,7 @@
 
 use haltgate_state_machine::{Refusal, Reply};
 use haltgate_store::{Member, StoreError};
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use openraft::errors::Fatal;
 
 /// The reason why a proposal or a read returned no result. The caller may retry on any node until

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use haltgate_decision::Timestamp;
 use haltgate_store::{Member, StateView, injected_bug};
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use openraft::ReadPolicy;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;

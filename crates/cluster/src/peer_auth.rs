@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_store::Member;
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use tokio::time::Instant;
 use tonic::Status;
 

@@ -6,8 +6,8 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
-use haltgate_wire::proto::shackle::v1::UpdateWatchRequest;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::shackle::v1::UpdateWatchRequest;
 use prost::Message as _;
 
 use crate::replica::Replica;

@@ -16,8 +16,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use haltgate_decision::{Digest, hex};
 use haltgate_http_api::{CallerClient, RpcClient};
-use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::rpc::{Rpc, ServerStreaming, Unary};
+use haltgate_protocol::{Code, RpcError};
 use tonic::Streaming;
 
 /// The session cookie. The `__Host-` prefix makes browsers accept it only from this exact host,

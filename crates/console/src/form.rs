@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::Response;
 use haltgate_decision::NanoUsd;
 use haltgate_http_api::RpcClient;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_protocol::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::layout::{Notice, Refresh};

@@ -4,8 +4,8 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError};
 use maud::{DOCTYPE, Markup, Render, html};
 
 use crate::auth::{Login, PageContext};

@@ -8,7 +8,7 @@ use axum::response::sse::{Event, Sse};
 use futures::stream::unfold;
 use futures::{Stream, StreamExt as _};
 use haltgate_http_api::Problem;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use tokio::time::timeout;
 
 use crate::auth::PageContext;

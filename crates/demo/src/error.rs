@@ -7,15 +7,14 @@ use haltgate_client::OpenError;
 use haltgate_client::remote::RequestError;
 use haltgate_decision::MoneyError;
 use haltgate_http_client::BuildError;
-use haltgate_local_node::NodeError;
+use haltgate_terminal::{CliError, Diagnostic, ExitStatus, FileError};
 use haltgate_local_node::loopback_console::ConsoleError;
-use haltgate_local_node::pki::PkiError;
+use haltgate_connection::pki::PkiError;
 use haltgate_proxy::StartError;
-use haltgate_server::{ConfigError, RunError};
-use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
-use haltgate_wire::guard_config::file::GuardFileError;
+use haltgate_server::RunError;
 use tokio::task::JoinError;
 use tonic::Status;
+use haltgate_conversions::guard_config::GuardFileError;
 
 /// The reason why a demonstration, or one of its simulated tasks, failed.
 #[derive(Debug, thiserror::Error)]
@@ -36,8 +35,8 @@ pub enum DemoError {
     #[error(transparent)]
     Pki(#[from] PkiError),
     /// The nodes cannot be set up or controlled.
-    #[error(transparent)]
-    Node(#[from] NodeError),
+    #[error("{0}")]
+    Node(CliError),
     /// The node in this process failed to start or had to exit.
     #[error(transparent)]
     Run(#[from] RunError),
@@ -108,9 +107,9 @@ impl Diagnostic for DemoError {
     }
 }
 
-impl From<ConfigError> for DemoError {
-    fn from(error: ConfigError) -> Self {
-        NodeError::from(error).into()
+impl From<CliError> for DemoError {
+    fn from(error: CliError) -> Self {
+        Self::Node(error)
     }
 }
 

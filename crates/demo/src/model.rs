@@ -11,7 +11,7 @@ use futures::{StreamExt as _, stream};
 use haltgate_client::{Client, request_id};
 use haltgate_model_api::Family;
 use haltgate_proxy::{Config, Proxy, SingleRun, TotalsHandle, Upstream};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;

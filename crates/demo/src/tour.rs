@@ -9,10 +9,11 @@ use haltgate_audit_tools::verify::{TrustedInputs, verify};
 use haltgate_client::remote::Remote;
 use haltgate_client::{Call, Client, GuardedSession, Registration, RunError, ToolOutput, request_id};
 use haltgate_decision::NanoUsd;
+use haltgate_connection::local_node::executable;
 use haltgate_local_node::process_cluster::{CLUSTER_READY_TIMEOUT, ProcessCluster};
-use haltgate_terminal::{file_error, input_file};
-use haltgate_wire::admin::budget::set_request;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{CliError, file_error, input_file};
+use haltgate_protocol::admin::budget::set_request;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
 use crate::error::{DemoError, FailedCheck};
@@ -21,7 +22,8 @@ use crate::simulation::agent_filter;
 
 /// Runs the tour and prints each step.
 pub async fn run() -> Result<(), DemoError> {
-    let cluster = ProcessCluster::prepare("demo", "")?;
+    let binary = executable().map_err(CliError::from)?;
+    let cluster = ProcessCluster::prepare("demo", &binary)?;
     let operator = cluster.remote("admin")?;
     let mut demo = Demo { cluster, operator };
     let steps = async {
@@ -269,7 +271,7 @@ impl Demo {
     fn client(&self, credentials: &str) -> Result<Client, DemoError> {
         let layout = &self.cluster.layout;
         Ok(
-            Client::open(&layout.endpoints(), &layout.credentials(credentials)?)?
+            Client::open(&layout.endpoints(), &self.cluster.credentials(credentials)?)?
                 .timeout(CLUSTER_READY_TIMEOUT),
         )
     }

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use haltgate_audit::{Entry, PublicKey, Seal, Signer};
-use haltgate_wire::RpcError;
-use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 /// The number of unsigned entries at which they are signed at once. Other calls wait meanwhile, so
 /// this bounds their delay to a few milliseconds.

@@ -13,8 +13,8 @@ use haltgate_pipeline::{MemoryNode, random_bytes};
 use haltgate_state_machine::command::RegisterKey;
 use haltgate_state_machine::row::Read;
 use haltgate_state_machine::{Command, Guard};
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::shackle::v1::{ApprovalStatus, BudgetScope, GuardConfig, ToolList};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::shackle::v1::{ApprovalStatus, BudgetScope, GuardConfig, ToolList};
 
 use crate::approval::{ApprovalRequest, Decision};
 use crate::audit_log::{AuditLog, Storage};
@@ -209,11 +209,11 @@ fn load_guard(
     let mut config = match source {
         None => GuardConfig::default(),
         Some(GuardSource::Config(config)) => *config,
-        Some(GuardSource::Toml(text)) => haltgate_wire::guard_config::file::parse(&text).map_err(invalid)?,
+        Some(GuardSource::Toml(text)) => haltgate_protocol::guard_config::file::parse(&text).map_err(invalid)?,
         Some(GuardSource::File(path)) => {
             let text =
                 std::fs::read_to_string(&path).map_err(|cause| BuildError::GuardFile(path.clone(), cause))?;
-            haltgate_wire::guard_config::file::parse(&text)
+            haltgate_protocol::guard_config::file::parse(&text)
                 .map_err(|error| invalid(format!("{}: {error}", path.display())))?
         }
     };
@@ -230,7 +230,7 @@ fn load_guard(
     if has_shared_budget && config.budget_usd.is_none() && config.budget_scope.is_none() {
         config.set_budget_scope(BudgetScope::PerOrganization);
     }
-    haltgate_wire::guard_config::guard(&config).map_err(invalid)
+    haltgate_conversions::guard_config::guard(&config).map_err(invalid)
 }
 
 /// Records the signing key in the audit log, and returns it as it was registered.

@@ -13,17 +13,21 @@ use haltgate_decision::params::secret::MarkedParams;
 use haltgate_decision::{ApprovalId, DurationNs, NanoUsd, OrganizationId, SessionId, Timestamp};
 use haltgate_pipeline::MemoryNode;
 use haltgate_pipeline::control::SessionControlState;
-use haltgate_session::{Stop, request_id};
-use haltgate_state_machine::command::{AgentPattern, Principal, RecordHeartbeats};
+use haltgate_guarded_call::{Stop, request_id};
+use haltgate_state_machine::command::{Principal, RecordHeartbeats};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::row::{ApprovalStatus, Read as _};
-use haltgate_state_machine::{Command, Event, Refusal, query};
-use haltgate_wire::admin::approval::{self, ApprovalParams};
-use haltgate_wire::admin::budget;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as proto;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_state_machine::{Command, Event, query};
+use haltgate_conversions::admin::approval::{self, ApprovalParams};
+use haltgate_conversions::admin::budget;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use haltgate_conversions::session_not_found;
+use haltgate_protocol::agent::marked_params;
+use haltgate_protocol::admin::budget::set_request;
 
 use crate::approval::Decision;
 use crate::audit_log::AuditLog;
@@ -220,7 +224,7 @@ impl State {
         };
         let reason = match SessionControlState::load(self.node.rows(), id, &SessionControlState::default()) {
             Ok(control) => control.cancellation().map(|reason| reason.code().into_owned()),
-            Err(_) => Some(haltgate_session::UNAVAILABLE.to_owned()),
+            Err(_) => Some(haltgate_guarded_call::UNAVAILABLE.to_owned()),
         };
         let Some(reason) = reason else {
             return Stop::lift(stop);
@@ -241,7 +245,7 @@ impl State {
 
     /// Returns the identity of the program's agents. It exists once a session has been registered.
     pub fn caller(&self) -> Result<Principal, RpcError> {
-        self.caller.clone().ok_or_else(|| Refusal::SessionNotFound.into())
+        self.caller.clone().ok_or_else(session_not_found)
     }
 
     pub fn register(&mut self, mut request: proto::RegisterRequest) -> Result<SessionId, RpcError> {
@@ -252,7 +256,7 @@ impl State {
         if request.agent_id.is_empty() {
             DEFAULT_AGENT.clone_into(&mut request.agent_id);
         }
-        let (register, _) = haltgate_wire::agent::register(&request, self.caller()?)?;
+        let (register, _) = haltgate_conversions::agent::register(&request, self.caller()?)?;
         if !register.by.may_access(&register.organization) {
             let reason = "must be the same for all sessions of an embedded Haltgate, which share one budget";
             return Err(ValidationError::new("organization_id", reason).into());
@@ -270,7 +274,7 @@ impl State {
         let organization = OrganizationId::parse(name)
             .map_err(|error| ValidationError::new("organization_id", error.to_string()))?;
         if let Some(amount) = self.budget {
-            let request = budget::set_request(
+            let request = set_request(
                 request_id(),
                 &format!("org/{organization}/budget/total"),
                 &amount.to_string(),
@@ -299,7 +303,7 @@ impl State {
     fn store_pending(&mut self, id: &str, request: &proto::PreExecRequest) -> Result<(), RpcError> {
         let (id, row) = self.approval(id)?;
         let params_json = match request.model_call {
-            Some(_) => haltgate_wire::agent::model_call::PARAMS_JSON,
+            Some(_) => haltgate_conversions::agent::model_call::PARAMS_JSON,
             None => request.params_json.as_slice(),
         };
         // The verdict can also refer to an approval request that belongs to a different call.
@@ -313,7 +317,7 @@ impl State {
             return Err(RpcError::new(Code::RateLimited, message));
         }
         self.pending
-            .insert(id, approval::marked_params(params_json, &request.secret_params));
+            .insert(id, marked_params(params_json, &request.secret_params));
         Ok(())
     }
 

@@ -5,13 +5,14 @@ use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_session::{Backend, BackendFuture, GuardedSession, Registration, request_id};
-use haltgate_state_machine::{Refusal, query};
-use haltgate_wire::RpcError;
-use haltgate_wire::admin::usage;
-use haltgate_wire::agent::session::DetailLevel;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_guarded_call::{Backend, BackendFuture, GuardedSession, Registration, request_id};
+use haltgate_state_machine::query;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::admin::usage;
+use haltgate_conversions::agent::session::DetailLevel;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_conversions::session_not_found;
 
 use crate::approval::Decision;
 use crate::engine::{Engine, admin_principal};
@@ -76,7 +77,7 @@ impl Haltgate {
     /// `reason` is for the audit log. It is shortened if it is too long, and may be empty.
     pub fn engage_kill_switch(&self, reason: &str) -> Result<(), RpcError> {
         // An invalid reason must not keep the program from stopping.
-        let (reason, _) = reason.split_at(reason.floor_char_boundary(haltgate_wire::admin::REASON_BYTES_MAX));
+        let (reason, _) = reason.split_at(reason.floor_char_boundary(haltgate_conversions::admin::REASON_BYTES_MAX));
         let reason = if reason.is_empty() {
             "no reason was given"
         } else {
@@ -88,7 +89,7 @@ impl Haltgate {
             reason: reason.to_owned(),
             ..admin::HaltsEngageRequest::default()
         };
-        let engage = haltgate_wire::admin::engage(&message, admin_principal())?;
+        let engage = haltgate_conversions::admin::engage(&message, admin_principal())?;
         self.engine()
             .execute(|state| state.node.propose(engage).map(drop))
     }
@@ -104,7 +105,7 @@ impl Haltgate {
             justification: justification.to_owned(),
             ..admin::HaltsReleaseRequest::default()
         };
-        let release = haltgate_wire::admin::release(&message, admin_principal())?;
+        let release = haltgate_conversions::admin::release(&message, admin_principal())?;
         self.engine()
             .execute(|state| state.node.propose(release).map(drop))
     }
@@ -202,7 +203,7 @@ impl Handle {
             request_id: request_id(),
         };
         self.0.execute(|state| {
-            let end = haltgate_wire::agent::end_session(&message, state.caller()?)?;
+            let end = haltgate_conversions::agent::end_session(&message, state.caller()?)?;
             state.node.propose(end).map(drop)
         })
     }
@@ -251,12 +252,12 @@ impl Backend for Handle {
 
     fn session_state<'a>(&'a self, session: &'a str) -> BackendFuture<'a, proto::SessionState> {
         Box::pin(ready(self.0.execute(|state| {
-            let id = haltgate_wire::agent::session_id(session)?;
+            let id = haltgate_conversions::agent::session_id(session)?;
             let found = query::session_view(state.node.rows(), &id, state.node.index());
             let found = found
                 .map_err(RpcError::internal)?
-                .ok_or(Refusal::SessionNotFound)?;
-            Ok(haltgate_wire::agent::session::state(&found, DetailLevel::Full))
+                .ok_or_else(session_not_found)?;
+            Ok(haltgate_conversions::agent::session::state(&found, DetailLevel::Full))
         })))
     }
 

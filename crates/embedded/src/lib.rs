@@ -22,7 +22,7 @@
 //! The library fails closed: if it cannot record a verdict in its audit log, it denies the call.
 //!
 //! The builder, the lock around the state and the audit file belong here. The steps of a request
-//! belong in `pipeline`, and the running of tools in `session`. Durable state is left to `server`,
+//! belong in `pipeline`, and the running of tools in `guarded-call`. Durable state is left to `server`,
 //! which has the storage engine for it.
 
 #![deny(missing_docs)]
@@ -37,16 +37,16 @@ pub use approval::{ApprovalRequest, Decision};
 pub use builder::{BuildError, Builder};
 pub use haltgate::Haltgate;
 pub use haltgate_decision::NanoUsd;
-pub use haltgate_session::{
+pub use haltgate_guarded_call::{
     ALREADY_ALLOWED, Call, GuardedSession, Registration, RunError, ToolOutput, UNAVAILABLE,
 };
-pub use haltgate_wire::RpcError;
-pub use haltgate_wire::proto::haltgate::admin::v1::{
+pub use haltgate_protocol::RpcError;
+pub use haltgate_protocol::proto::haltgate::admin::v1::{
     UsageGetRequest, UsageGetResponse, UsageInterval, UsageRow,
 };
 /// The messages of the agent API, which the low-level methods of [`Haltgate`] use.
-pub use haltgate_wire::proto::shackle::v1 as proto;
-pub use haltgate_wire::proto::shackle::v1::{GuardConfig, ToolList};
+pub use haltgate_protocol::proto::shackle::v1 as proto;
+pub use haltgate_protocol::proto::shackle::v1::{GuardConfig, ToolList};
 
 /// Compiles and runs the examples in the user guide as doctests.
 #[cfg(doctest)]

@@ -9,12 +9,12 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use haltgate_decision::RequestId;
-use haltgate_wire::proto::haltgate::error::v1::Error;
-use haltgate_wire::proto::shackle::v1::envelope::Payload;
-use haltgate_wire::proto::shackle::v1::{Envelope, Execution};
-use haltgate_wire::protocol_version::{SERVER_VERSION, negotiate};
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_protocol::proto::haltgate::error::v1::Error;
+use haltgate_protocol::proto::shackle::v1::envelope::Payload;
+use haltgate_protocol::proto::shackle::v1::{Envelope, Execution};
+use haltgate_protocol::protocol_version::{SERVER_VERSION, negotiate};
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 
@@ -74,7 +74,7 @@ pub async fn handle(caller: &impl Caller, mut request: Envelope) -> Reply {
             set_if_empty(&mut message.request_id, &request.message_id);
             // SP/1.0 has no attempt tokens, and its clients report only the tools that they ran.
             if message.execution() == Execution::Completed {
-                set_if_empty(&mut message.attempt, &haltgate_session::relay_token());
+                set_if_empty(&mut message.attempt, &haltgate_guarded_call::relay_token());
             }
             match Box::pin(caller.call(message)).await {
                 Ok(()) => return Reply::None,

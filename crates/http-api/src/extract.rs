@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::extract::{self, FromRequestParts};
 use axum::http::request::Parts;
-use haltgate_wire::ValidationError;
+use haltgate_protocol::ValidationError;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;

@@ -6,8 +6,8 @@
     reason = "indexing a JSON object inserts missing keys, and the golden file test runs this code"
 )]
 
-use haltgate_wire::agent::WATCHED_SESSIONS_MAX;
-use haltgate_wire::validate::{PAIR_KEY_BYTES_MAX, PAIR_VALUE_BYTES_MAX, PAIRS_MAX};
+use haltgate_protocol::agent::WATCHED_SESSIONS_MAX;
+use haltgate_protocol::validate::{PAIR_KEY_BYTES_MAX, PAIR_VALUE_BYTES_MAX, PAIRS_MAX};
 use serde_json::{Map, Value, json};
 use utoipa::OpenApi as _;
 use utoipa_axum::router::OpenApiRouter;
@@ -185,7 +185,7 @@ pub fn openapi_document() -> Value {
     let tags = &mut document["components"]["schemas"]["Run"]["properties"]["tags"];
     tags["propertyNames"]["pattern"] = json!("^[A-Za-z0-9_-][A-Za-z0-9._-]{0,31}$");
     tags["additionalProperties"] = json!({ "type": "string", "pattern": format!("^{ATTRIBUTE_VALUE}$") });
-    tags["maxProperties"] = json!(haltgate_wire::attribution::TAGS_MAX);
+    tags["maxProperties"] = json!(haltgate_protocol::attribution::TAGS_MAX);
     crate::admin::openapi::add_to(&mut document);
     document
 }

@@ -3,7 +3,7 @@
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::{Code, RpcError};
 use serde::Serialize;
 use utoipa::ToSchema;
 

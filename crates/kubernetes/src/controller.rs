@@ -11,16 +11,15 @@ use std::time::{Duration, SystemTime};
 use haltgate_client::remote::Remote;
 use haltgate_client::{Credentials, request_id};
 use haltgate_terminal::output;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::api::{Api, Kind, number, text};
 use crate::error::KubernetesError;
-use crate::node::wildcard_address;
 use crate::plan::{Marker, Observation, Pod, Step};
-use crate::release::{CLUSTER_ID_KEY, ISSUER_KEY, NODES_MAX, REMOVING_KEY, RESTORE_KEY, Release};
+use crate::release::{CLUSTER_ID_KEY, ISSUER_KEY, NODES_MAX, REMOVING_KEY, RESTORE_KEY, Release, wildcard_address};
 use crate::workload_identity::WorkloadIdentity;
 
 /// The port of the pod's readiness probe. It opens when the cluster first has the requested voters,
@@ -296,7 +295,7 @@ impl Controller {
     }
 
     fn connect(&self, node: u64) -> Result<Remote, KubernetesError> {
-        let endpoint = self.options.release.member(node).grpc;
+        let endpoint = self.options.release.member(node).grpc_addr;
         Ok(Remote::new(
             &[endpoint],
             &self.options.credentials,
@@ -305,14 +304,9 @@ impl Controller {
     }
 
     fn member(&self, node_id: u64, raft_id: u64) -> admin::Member {
-        let entry = self.options.release.member(node_id);
         admin::Member {
-            node_id,
             raft_id,
-            grpc_addr: entry.grpc,
-            peer_addr: entry.peer,
-            http_addr: entry.http,
-            ..admin::Member::default()
+            ..self.options.release.member(node_id)
         }
     }
 }

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_wire::proto::haltgate::admin::v1::{ClusterStatusResponse, Member};
+use haltgate_protocol::proto::haltgate::admin::v1::{ClusterStatusResponse, Member};
 
 /// The state of a release at one moment. The maps are indexed by node ID.
 #[derive(Debug, Default)]

@@ -1,6 +1,8 @@
-//! The names that these programs share with the templates in charts/haltgate.
+//! The names and addresses that these programs share with the templates in charts/haltgate.
 
-use haltgate_server::config::MemberEntry;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
+
+use haltgate_protocol::proto::haltgate::admin::v1::Member;
 
 /// The largest value of the chart's `replicas`. Every possible node has a certificate and a Service
 /// from the start, so that scaling does not restart the existing pods.
@@ -60,13 +62,23 @@ impl Release {
         format!("{}.{}", self.pod(node), self.domain)
     }
 
-    pub(crate) fn member(&self, node: u64) -> MemberEntry {
-        let host = self.host(node);
-        MemberEntry {
-            id: u32::try_from(node).unwrap_or(u32::MAX),
-            grpc: format!("{host}:9000"),
-            peer: format!("{host}:9001"),
-            http: format!("{host}:9091"),
+    /// Returns a node's addresses. Its Raft ID is not set.
+    pub fn member(&self, node_id: u64) -> Member {
+        let host = self.host(node_id);
+        Member {
+            node_id,
+            grpc_addr: format!("{host}:9000"),
+            peer_addr: format!("{host}:9001"),
+            http_addr: format!("{host}:9091"),
+            ..Member::default()
         }
+    }
+}
+
+/// Returns `::`, which accepts both IPv4 and IPv6 connections, or `0.0.0.0` on a host without IPv6.
+pub fn wildcard_address() -> IpAddr {
+    match TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)) {
+        Ok(_) => Ipv6Addr::UNSPECIFIED.into(),
+        Err(_) => Ipv4Addr::UNSPECIFIED.into(),
     }
 }

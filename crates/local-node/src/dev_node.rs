@@ -9,15 +9,17 @@ use std::time::Duration;
 use haltgate_client::remote::{AGENT_RPC_TIMEOUT, APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use haltgate_client::{Credentials, request_id};
 use haltgate_server::{Config, RunError};
-use haltgate_terminal::{FileError, file_error};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{FileError, file_error, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde::{Deserialize, Serialize};
+use haltgate_connection::files::{self, ProcessFile, RuntimeDir, open_if_locked};
+use haltgate_connection::local_cluster::{self, DEFAULT_BASE_PORT, DEV_SETTINGS};
+use haltgate_connection::local_node::{executable, state_dir};
+use haltgate_connection::STARTUP_TIMEOUT;
 
-use crate::files::{self, ProcessFile, RuntimeDir, open_if_locked};
-use crate::local_cluster::{self, DEFAULT_BASE_PORT, DEV_SETTINGS};
-use crate::local_node::{executable, state_dir};
+use crate::config_error;
 use crate::loopback_console::{ConsoleError, ConsoleUser, LoopbackConsole};
-use crate::{NodeError, Nodes, STARTUP_TIMEOUT};
+use crate::Nodes;
 
 /// The organization that receives a budget.
 pub const ORGANIZATION: &str = "acme";
@@ -55,10 +57,10 @@ pub struct Options {
 
 /// Runs the node until it stops. When it is ready, this calls `on_ready` with the node and the
 /// agent's API key, and keeps the result for as long as the node runs.
-pub async fn run<T, E: From<NodeError>>(
+pub async fn run<T>(
     options: Options,
-    on_ready: impl AsyncFnOnce(&DevNode, &str) -> Result<T, E>,
-) -> Result<(), E> {
+    on_ready: impl AsyncFnOnce(&DevNode, &str) -> Result<T, CliError>,
+) -> Result<(), CliError> {
     let (config, dev_node, _memory) = prepare(options)?;
     let _others = start_other_nodes(&dev_node.dir)?;
     // The node runs only while its future is polled, so poll it during the setup too.
@@ -69,24 +71,22 @@ pub async fn run<T, E: From<NodeError>>(
         on_ready(&dev_node, &key).await
     };
     let _kept = tokio::select! {
-        result = &mut node => return result.map_err(node_error).map_err(E::from),
+        result = &mut node => return result.map_err(node_error),
         result = Box::pin(set_up) => result?,
     };
-    node.await.map_err(node_error).map_err(E::from)
+    node.await.map_err(node_error)
 }
 
 /// Creates the node's files if necessary. Also returns the temporary data directory, if any.
-fn prepare(options: Options) -> Result<(Config, DevNode, Option<RuntimeDir>), NodeError> {
+fn prepare(options: Options) -> Result<(Config, DevNode, Option<RuntimeDir>), CliError> {
     let existing = config_files(&options.dir).len();
     let nodes = options.nodes.map_or(existing, usize::from);
     if existing > 0 && nodes != existing {
-        return Err(NodeError::DifferentNodeCount {
-            dir: options.dir,
-            nodes: existing,
-        });
+        let message = format!("{} was created with --nodes {existing}", options.dir.display());
+        return Err(CliError::usage(message).with_hint("omit --nodes, or use a different directory"));
     }
     if options.memory && nodes > 1 {
-        return Err(NodeError::ClusterInMemory);
+        return Err(CliError::usage("--memory works only with a single node"));
     }
     if existing == 0 {
         let mut ports = local_cluster::ports(
@@ -100,13 +100,11 @@ fn prepare(options: Options) -> Result<(Config, DevNode, Option<RuntimeDir>), No
         local_cluster::write(&options.dir, &ports, DEV_SETTINGS)?;
         add_approver_variables(&options.dir).map_err(file_error(&options.dir))?;
     }
-    let mut config = Config::load(&options.dir.join("node-1.toml"))?;
+    let mut config = Config::load(&options.dir.join("node-1.toml")).map_err(config_error)?;
     let port = config.listen.grpc.port();
     if options.base_port.is_some_and(|base| base != 0 && base != port) {
-        return Err(NodeError::DifferentBasePort {
-            dir: options.dir,
-            port,
-        });
+        let message = format!("{} was created with --base-port {port}", options.dir.display());
+        return Err(CliError::usage(message).with_hint("use that port or a different directory"));
     }
     let memory = options.memory.then(memory_dir).transpose()?;
     if let Some(memory) = &memory {
@@ -119,7 +117,7 @@ fn prepare(options: Options) -> Result<(Config, DevNode, Option<RuntimeDir>), No
     // Resolve the path relative to the working directory, not to the configuration file.
     if let Some(socket) = options.socket {
         let socket = std::path::absolute(socket);
-        config.listen.socket = Some(socket.map_err(NodeError::InvalidSocketPath)?);
+        config.listen.socket = Some(socket.map_err(|error| CliError::usage(error).context("invalid --socket path"))?);
     }
     let https = config.listen.https.map(|address| address.to_string());
     let dev_node = DevNode {
@@ -141,10 +139,10 @@ fn config_files(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Starts every node except the first. They run until the result is dropped.
-fn start_other_nodes(dir: &Path) -> Result<Nodes, NodeError> {
+fn start_other_nodes(dir: &Path) -> Result<Nodes, CliError> {
     let mut nodes = Nodes::new(dir, &executable()?, config_files(dir));
     for index in 1..nodes.len() {
-        nodes.start(index, &[]).map_err(NodeError::Process)?;
+        nodes.start(index, &[]).map_err(CliError::failure)?;
     }
     Ok(nodes)
 }
@@ -209,12 +207,14 @@ impl RunningDevNode {
 }
 
 /// Converts the node's error, and adds a hint if one of its ports is already in use.
-fn node_error(error: RunError) -> NodeError {
+fn node_error(error: RunError) -> CliError {
     match &error {
         RunError::Bind { source, .. } if source.kind() == ErrorKind::AddrInUse => {
-            NodeError::DevPortInUse(error)
+            // An existing directory keeps its ports, so the hint must name a new one.
+            let hint = "stop the other process, or use free ports with `haltgate dev NEW_DIR --base-port 0`";
+            CliError::failure(error).with_hint(hint)
         }
-        _ => NodeError::Run(error),
+        _ => CliError::failure(error),
     }
 }
 
@@ -248,7 +248,7 @@ pub struct DevNode {
 
 impl DevNode {
     /// Creates the budget and the API key, and waits until the node is ready. Returns the key.
-    async fn set_up(&self) -> Result<String, NodeError> {
+    async fn set_up(&self) -> Result<String, CliError> {
         let (endpoints, credentials) = (
             std::slice::from_ref(&self.grpc),
             client_credentials(&self.dir, "admin"),
@@ -260,13 +260,13 @@ impl DevNode {
     }
 
     /// Lets other commands find the node, for as long as the returned file exists.
-    pub fn register(&self) -> Result<ProcessFile, NodeError> {
+    pub fn register(&self) -> Result<ProcessFile, CliError> {
         let record = RunningDevNode {
             dir: self.dir.clone(),
             endpoint: self.grpc.clone(),
             url: format!("https://{}", self.https),
         };
-        let record = serde_json::to_vec(&record).map_err(NodeError::Record)?;
+        let record = serde_json::to_vec(&record).map_err(CliError::failure)?;
         let dir = state_dir()?.join(REGISTRY_DIR);
         Ok(ProcessFile::create(
             &dir,
@@ -285,7 +285,7 @@ impl DevNode {
 
     /// Returns the API key from an earlier start if it is still valid, and otherwise issues a new
     /// one. On the first start, this also gives the organization its budget.
-    async fn api_key(&self, remote: &Remote) -> Result<String, NodeError> {
+    async fn api_key(&self, remote: &Remote) -> Result<String, CliError> {
         let path = self.dir.join(AGENT_ENV_FILE);
         let saved_env = std::fs::read_to_string(&path).ok().filter(|_| self.is_persistent);
         if let Some(key) = saved_env.as_deref().and_then(parse_api_key) {

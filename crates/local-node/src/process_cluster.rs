@@ -1,16 +1,18 @@
 //! A temporary cluster of `haltgate server` processes on this machine, for `demo` and `bench`.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
+use haltgate_client::Credentials;
 use haltgate_client::remote::Remote;
-use haltgate_terminal::output;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use tempfile::TempDir;
+use haltgate_connection::files::private_temp_dir;
+use haltgate_connection::local_cluster::{self, Layout};
 
-use crate::files::private_temp_dir;
-use crate::local_cluster::{self, Layout};
 use crate::requests::bootstrap;
-use crate::{NodeError, Nodes};
+use crate::Nodes;
 
 const NODES: u16 = 3;
 /// How long to wait for the nodes to start, elect a leader or catch up.
@@ -30,14 +32,12 @@ pub struct ProcessCluster {
 }
 
 impl ProcessCluster {
-    /// Writes the cluster's files without starting any node. `settings` is appended to each node's
-    /// configuration.
-    pub fn prepare(name: &str, settings: &str) -> Result<Self, NodeError> {
+    /// Writes the cluster's files without starting any node. The nodes will run `binary`.
+    pub fn prepare(name: &str, binary: &Path) -> Result<Self, CliError> {
         let dir = private_temp_dir(&std::env::temp_dir(), &format!("haltgate-{name}-"))?;
-        let layout = local_cluster::write(dir.path(), &local_cluster::ports(0, NODES)?, settings)?;
-        let binary = std::env::current_exe().map_err(NodeError::Process)?;
+        let layout = local_cluster::write(dir.path(), &local_cluster::ports(0, NODES)?, "")?;
         let configs = layout.nodes.iter().map(|node| node.config.clone());
-        let nodes = Nodes::new(dir.path(), &binary, configs);
+        let nodes = Nodes::new(dir.path(), binary, configs);
         Ok(Self { nodes, dir, layout })
     }
 
@@ -47,12 +47,12 @@ impl ProcessCluster {
     }
 
     /// Starts a node and waits until it is listening.
-    pub fn spawn(&mut self, index: usize) -> Result<(), NodeError> {
-        self.nodes.start(index, &[]).map_err(NodeError::Process)
+    pub fn spawn(&mut self, index: usize) -> Result<(), CliError> {
+        self.nodes.start(index, &[]).map_err(CliError::failure)
     }
 
     /// Bootstraps the cluster. All nodes must be running.
-    pub async fn bootstrap(&self) -> Result<(), NodeError> {
+    pub async fn bootstrap(&self) -> Result<(), CliError> {
         bootstrap(&self.node(0)?.config, CLUSTER_READY_TIMEOUT)
             .await
             .map(drop)
@@ -64,12 +64,17 @@ impl ProcessCluster {
     }
 
     /// Kills a node with SIGKILL.
-    pub fn kill(&mut self, index: usize) -> Result<(), NodeError> {
-        self.nodes.kill(index).map_err(NodeError::Process)
+    pub fn kill(&mut self, index: usize) -> Result<(), CliError> {
+        self.nodes.kill(index).map_err(CliError::failure)
+    }
+
+    /// Returns the credentials of the named client in the layout.
+    pub fn credentials(&self, client: &str) -> Result<Credentials, CliError> {
+        Ok(self.layout.credentials(client)?)
     }
 
     /// Connects to all nodes with the credentials of the named client in the layout.
-    pub fn remote(&self, client: &str) -> Result<Remote, NodeError> {
+    pub fn remote(&self, client: &str) -> Result<Remote, CliError> {
         let credentials = self.layout.credentials(client)?;
         Ok(Remote::new(
             &self.layout.endpoints(),
@@ -79,13 +84,13 @@ impl ProcessCluster {
     }
 
     /// Returns a node's configuration file and addresses.
-    pub fn node(&self, index: usize) -> Result<&local_cluster::Node, NodeError> {
+    pub fn node(&self, index: usize) -> Result<&local_cluster::Node, CliError> {
         let node = self.layout.nodes.get(index);
-        node.ok_or(NodeError::UnknownNode(index + 1))
+        node.ok_or_else(|| CliError::failure(format!("node {} does not exist", index + 1)))
     }
 
     /// Waits for a leader and returns its index.
-    pub async fn leader(&self) -> Result<usize, NodeError> {
+    pub async fn leader(&self) -> Result<usize, CliError> {
         let deadline = Instant::now() + CLUSTER_READY_TIMEOUT;
         while Instant::now() < deadline {
             for index in self.indexes() {
@@ -98,17 +103,18 @@ impl ProcessCluster {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(NodeError::NoLeader)
+        Err(CliError::failure("timed out waiting for a leader"))
     }
 
     /// Waits until every node has applied all entries that the leader has applied.
-    pub async fn wait_for_catch_up(&self) -> Result<(), NodeError> {
+    pub async fn wait_for_catch_up(&self) -> Result<(), CliError> {
         let target = self.status(self.leader().await?).await?.applied_index;
         let deadline = Instant::now() + CLUSTER_READY_TIMEOUT;
         for index in self.indexes() {
             while self.status(index).await.map_or(0, |status| status.applied_index) < target {
                 if Instant::now() > deadline {
-                    return Err(NodeError::Lagging(index + 1));
+                    let message = format!("timed out waiting for node {} to catch up", index + 1);
+                    return Err(CliError::failure(message));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -117,7 +123,7 @@ impl ProcessCluster {
     }
 
     /// Requests the status of one node.
-    pub async fn status(&self, index: usize) -> Result<admin::ClusterStatusResponse, NodeError> {
+    pub async fn status(&self, index: usize) -> Result<admin::ClusterStatusResponse, CliError> {
         let endpoint = self.node(index)?.grpc.clone();
         let credentials = self.layout.credentials("admin")?;
         let remote = Remote::new(&[endpoint], &credentials, Duration::from_secs(2))?;

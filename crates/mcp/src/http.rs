@@ -3,8 +3,8 @@
 //! Each HTTP request from the client is handled by its own task, and is forwarded separately. The
 //! server's session IDs, statuses and event IDs reach the client unchanged.
 
-pub(crate) mod client;
-pub(crate) mod headers;
+mod client;
+mod headers;
 mod responder;
 mod upstream;
 
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_http_client::{BuildError, is_loopback, trusted_client};
-use haltgate_wire::attribution::{TAGS_HEADER, parse_tags_header};
+use haltgate_protocol::attribution::{TAGS_HEADER, parse_tags_header};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
@@ -57,9 +57,6 @@ pub enum HttpError {
     /// The server's token is not valid.
     #[error("the upstream token must be one line of text")]
     InvalidToken,
-    /// A header for the server is not valid.
-    #[error("a header for the MCP server has an invalid name or value")]
-    InvalidHeader,
     /// The client for the server cannot be created.
     #[error(transparent)]
     Client(#[from] BuildError),
@@ -159,7 +156,7 @@ impl HttpProxy {
     }
 }
 
-pub(crate) fn parse_url(text: &str) -> Result<Url, HttpError> {
+fn parse_url(text: &str) -> Result<Url, HttpError> {
     let url = Url::parse(text).ok();
     url.filter(|url| ["http", "https"].contains(&url.scheme()))
         .ok_or(HttpError::InvalidUrl)

@@ -1,11 +1,11 @@
 //! Generates tool catalog entries for a server's read-only tools.
 //!
 //! A catalog entry removes the signal `tool.unlisted`, so the preset `team` stops asking about the
-//! tool. Unlike a [draft](crate::catalog_draft), these entries can take effect without a review.
+//! tool. These entries can take effect without a review.
 //! A tool is therefore included only if nothing in its definition suggests a side effect.
 
 use haltgate_decision::mcp_names::{is_code_argument, words};
-use haltgate_wire::proto::shackle::v1::{Inspect, ToolFact};
+use haltgate_protocol::proto::shackle::v1::{Inspect, ToolFact};
 use serde_json::Value;
 
 use crate::pins::Pins;

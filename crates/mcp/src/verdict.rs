@@ -10,7 +10,7 @@ use haltgate_client::{AllowedCall, RunError, UNAVAILABLE};
 use haltgate_decision::Digest;
 use haltgate_decision::denial_text::{approval_notice, omit_repeated_name};
 use haltgate_decision::tool_catalog::MCP_DEFINITION_TAG;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::Instant;

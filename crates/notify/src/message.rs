@@ -9,7 +9,7 @@ use haltgate_decision::{ApprovalId, Timestamp, hex};
 use haltgate_state_machine::row::Approval;
 use haltgate_state_machine::row::level::required_role;
 use haltgate_store::ParamsKind;
-use haltgate_wire::validate::{escape, is_visible};
+use haltgate_protocol::validate::{escape, is_visible};
 use serde_json::{Value, json};
 
 use crate::config::ChannelConfig;
@@ -399,7 +399,7 @@ fn approval_details(approval: &Approval) -> String {
             .clone()
             .map(|mut findings| {
                 let is_relevant = |signal: &haltgate_decision::Signal| {
-                    haltgate_wire::agent::labels::is_relevant(*signal, &approval.reason.code())
+                    haltgate_protocol::agent::labels::is_relevant(*signal, &approval.reason.code())
                 };
                 findings.signals = findings.signals.iter().filter(is_relevant).collect();
                 findings.to_string()

@@ -7,8 +7,8 @@ use haltgate_decision::{ApprovalId, HaltScope, Reason, SessionId};
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::outcome::AbortedCall;
 use haltgate_state_machine::row::{ApprovalStatus, Fault, Read as _, Rows, Session};
-use haltgate_wire::admin::approval;
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_conversions::admin::approval;
+use haltgate_protocol::proto::shackle::v1 as proto;
 
 /// The part of a session's state that `WatchControl` reports. The stream compares the value that it
 /// last sent with the current one.
@@ -112,7 +112,7 @@ impl SessionControlState {
             changes.push(proto::WatchControlResponse {
                 kind: proto::ControlKind::AbortCall.into(),
                 reason: call.cause.to_string(),
-                aborted_call: Some(haltgate_wire::agent::session::aborted_call(call)),
+                aborted_call: Some(haltgate_conversions::agent::session::aborted_call(call)),
                 ..Default::default()
             });
         }
@@ -156,7 +156,7 @@ fn approvals<R: Rows>(
 mod tests {
     use haltgate_decision::{ApprovalId, HaltScope, Reason};
     use haltgate_state_machine::row::ApprovalStatus;
-    use haltgate_wire::proto::shackle::v1::ControlKind;
+    use haltgate_protocol::proto::shackle::v1::ControlKind;
 
     use super::SessionControlState;
 

@@ -5,8 +5,9 @@ use haltgate_decision::{AgentId, ApprovalId, OrganizationId, SessionId, Signals,
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::{Guard, PauseScope};
-use haltgate_wire::proto::shackle::v1 as proto;
-use haltgate_wire::{RpcError, ValidationError, agent};
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::{RpcError, ValidationError};
+use haltgate_conversions::agent;
 
 use crate::MemoryNode;
 
@@ -40,12 +41,12 @@ impl OfflineSession {
             &OrganizationId::parse(organization).map_err(invalid)?,
             &AgentId::parse(agent).map_err(invalid)?,
         );
-        by.attribution = haltgate_wire::attribution::parse(team, user, [])?.into_stored();
+        by.attribution = haltgate_protocol::attribution::parse(team, user, [])?.into_stored();
         let guard = Guard {
             parent: None,
             required_guard: None,
             pause_scope: PauseScope::Call,
-            ..haltgate_wire::guard_config::guard(config)?
+            ..haltgate_conversions::guard_config::guard(config)?
         };
         let mut node = MemoryNode::new("offline".to_owned(), by.clone(), guard, Timestamp::ZERO)?;
         let (register, _) = agent::register(&proto::RegisterRequest::default(), by.clone())?;

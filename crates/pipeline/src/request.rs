@@ -5,10 +5,10 @@
 use haltgate_decision::AttributeValue;
 use haltgate_inspect::redact::has_secret;
 use haltgate_state_machine::command::{PostExec, Principal};
-use haltgate_wire::RpcError;
-use haltgate_wire::agent::ParsedPreExec;
-use haltgate_wire::agent::report::PriceDetails;
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::agent::ParsedPreExec;
+use haltgate_conversions::agent::report::PriceDetails;
+use haltgate_protocol::proto::shackle::v1 as proto;
 
 use crate::prices::PriceTable;
 
@@ -21,8 +21,8 @@ pub fn parse_call<'m>(
     caller: Principal,
     prices: &PriceTable,
 ) -> Result<ParsedPreExec<'m>, RpcError> {
-    haltgate_wire::agent::check_params_size(&message.params_json)?;
-    let mut request = haltgate_wire::agent::pre_exec(message, caller)?;
+    haltgate_protocol::agent::check_params_size(&message.params_json)?;
+    let mut request = haltgate_conversions::agent::pre_exec(message, caller)?;
     // Nothing can be erased from the audit log, so it gets only the digest of an apparent secret.
     for (name, value) in request
         .call

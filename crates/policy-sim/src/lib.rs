@@ -15,7 +15,7 @@
 //! # What belongs here
 //!
 //! This crate has the deterministic code that tries a guard on past traffic: [`PolicySimulator`]
-//! for an audit log, and [`BreakerSimulator`] and [`stop_rates`] for the circuit breakers alone.
+//! for an audit log, and [`BreakerSimulator`] for the circuit breakers alone.
 //! Code that real verdicts also need belongs in the state machine, which shares it through
 //! [`haltgate_state_machine::replay`]. The server and the CLI read the inputs and show the results.
 
@@ -26,7 +26,6 @@ mod call;
 mod facts;
 mod rules;
 mod session;
-pub mod stop_rates;
 mod support;
 mod tally;
 
@@ -46,7 +45,7 @@ use haltgate_state_machine::row::guard::SharedBy;
 use haltgate_state_machine::row::outcome::UnresolvedPolicy;
 use haltgate_state_machine::row::{Guard, Key, Row, Session, SharedGuard};
 use haltgate_state_machine::{GuardPath, GuardScope, Overlay, RowsMut as _};
-use haltgate_wire::admin::policy_simulation::Undecidable;
+use haltgate_protocol::admin::policy_simulation::Undecidable;
 
 pub use self::breakers::BreakerSimulator;
 use self::call::{PastCall, Paths, command};

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use haltgate_model_api::EndedBy;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use tonic::{Code, Status};
 
@@ -151,7 +151,7 @@ impl Failure {
 
 /// Returns whether a node has refused a request because of one of its limits.
 fn is_overload(error: &Status) -> bool {
-    error.code() == Code::ResourceExhausted || haltgate_wire::RpcError::from_status(error).is_limit_reached()
+    error.code() == Code::ResourceExhausted || haltgate_protocol::RpcError::from_status(error).is_limit_reached()
 }
 
 /// Returns the reason under which a denial is counted. A budget per minute counts as a rate
@@ -199,7 +199,7 @@ impl From<Status> for Failure {
 
 #[cfg(test)]
 mod tests {
-    use haltgate_wire::proto::shackle::v1::{PreExecResponse, ReasonClass};
+    use haltgate_protocol::proto::shackle::v1::{PreExecResponse, ReasonClass};
 
     use super::Failure;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use haltgate_client::TokenSource;
 use haltgate_http_client::{client_with_extra_ca, describe_error, forwarding, is_loopback, is_secure};
-use haltgate_wire::attribution::TAGS_HEADER;
+use haltgate_protocol::attribution::TAGS_HEADER;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;

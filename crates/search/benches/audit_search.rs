@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use haltgate_search::{AuditIndex, SampleLog};
-use haltgate_wire::agent::nanoseconds;
-use haltgate_wire::audit_search;
-use haltgate_wire::proto::haltgate::audit::v1 as proto;
-use haltgate_wire::proto::shackle::v1::Verdict;
+use haltgate_protocol::agent::nanoseconds;
+use haltgate_conversions::audit_search;
+use haltgate_protocol::proto::haltgate::audit::v1 as proto;
+use haltgate_protocol::proto::shackle::v1::Verdict;
 
 const ENTRIES_DEFAULT: u32 = 5_000_000;
 const TARGET: Duration = Duration::from_millis(300);

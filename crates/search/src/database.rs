@@ -11,7 +11,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use haltgate_audit::ChainHead;
-use haltgate_wire::proto::haltgate::audit::v1::AuditSession;
+use haltgate_protocol::proto::haltgate::audit::v1::AuditSession;
 use rusqlite::{Connection, OptionalExtension as _, Row};
 
 use crate::IndexError;

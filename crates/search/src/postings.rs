@@ -14,7 +14,7 @@ use std::ops::Range;
 use haltgate_audit::facts::{CallMetadata, Map as _, Usage};
 use haltgate_audit::{Entry, Kind};
 use haltgate_decision::{Reason, ToolName, Verdict};
-use haltgate_wire::audit_search::{Filter, VALUE_BYTES_MAX};
+use haltgate_conversions::audit_search::{Filter, VALUE_BYTES_MAX};
 use rusqlite::{Connection, OptionalExtension as _, Statement, params};
 
 use crate::IndexError;

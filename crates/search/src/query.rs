@@ -10,9 +10,9 @@ use std::time::Instant;
 
 use haltgate_audit::{Entry, Kind};
 use haltgate_decision::{Timestamp, Verdict};
-use haltgate_wire::agent::nanoseconds;
-use haltgate_wire::audit_search::{CountDenials, Filter, FindSessions, Search};
-use haltgate_wire::proto::haltgate::audit::v1 as proto;
+use haltgate_protocol::agent::nanoseconds;
+use haltgate_conversions::audit_search::{CountDenials, Filter, FindSessions, Search};
+use haltgate_protocol::proto::haltgate::audit::v1 as proto;
 use prost::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, Statement, params};
 
@@ -215,7 +215,7 @@ impl<'c> HitBuilder<'c> {
 
     fn build(&mut self, entry: &Entry) -> Result<proto::AuditSearchHit, IndexError> {
         let mut hit = proto::AuditSearchHit {
-            entry: Some(haltgate_wire::audit::decoded_entry_message(entry, None)),
+            entry: Some(haltgate_protocol::audit::decoded_entry_message(entry, None)),
             model: postings::model(entry).to_owned(),
             model_call: postings::requested_model(entry).is_some(),
             ..Default::default()

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use haltgate_audit::Kind;
 use haltgate_policy_sim::{GUARD_KINDS, SESSION_KINDS};
-use haltgate_wire::audit_search::Filter;
+use haltgate_conversions::audit_search::Filter;
 use rusqlite::{Connection, params};
 
 use crate::postings::{Matcher, blocks, filter_terms};

@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use haltgate_state_machine::query;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::{Code, RpcError};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use haltgate_limits::{LimitedListener, raise_file_limit};
 use axum::Router;
 use haltgate_cluster::{Clock, Node, PeerIdentity, RejoinOutcome, Setup, SystemClock, SystemEntropy};
 use haltgate_search::AuditIndex;
@@ -21,7 +22,7 @@ use haltgate_state_machine::command::Principal;
 use haltgate_store::Store;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use rustix::fs::Mode;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
+use rustix::process::umask;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -30,6 +31,8 @@ use tokio::time::timeout;
 use tonic::service::{InterceptorLayer, Routes, RoutesBuilder};
 use tonic::{Request, Status};
 use tower::Layer as _;
+use haltgate_decision::identity::Identity;
+use haltgate_archive::key_file::KeyError;
 
 use crate::config::{Config, ConfigError, LimitsSection};
 use crate::grpc::service::cluster::bootstrap_config;
@@ -37,7 +40,6 @@ use crate::grpc::service::control_stream;
 use crate::grpc::subscription;
 use crate::grpc::{dispatch, middleware};
 use crate::http::{probes, router, slack_buttons};
-use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::issuers::connections::Connections;
 use crate::limits::connections::connections_within;
@@ -49,7 +51,7 @@ use crate::server::listeners::Listeners;
 use crate::server::private_node::PrivateOptions;
 use crate::state::ServerState;
 use crate::state::health::Health;
-use crate::tasks::audit_signing_key::{self, KeyError};
+use crate::tasks::audit_signing_key;
 use crate::tasks::{metrics_collector, readiness, usage_metrics};
 use crate::telemetry::metrics::{Metrics, Port};
 use crate::telemetry::otlp;
@@ -67,8 +69,6 @@ const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A connection limit that is sufficient for most deployments. If the default limit must be reduced
 /// but stays at or above this value, the node logs an informational message instead of a warning.
 const CONNECTIONS_SUFFICIENT: usize = 256;
-/// The value of `OPEN_MAX` on macOS.
-const MACOS_OPEN_MAX: u64 = 10_240;
 
 /// The reason why a node failed to start or had to exit.
 #[derive(Debug, thiserror::Error)]
@@ -391,7 +391,7 @@ impl Running {
         routes.add_service(health);
         // A private node omits reflection, whose descriptors need several megabytes of memory.
         if matches!(listener, Listener::Tcp(_)) {
-            let reflected = haltgate_wire::proto::reflected().map_err(internal)?;
+            let reflected = haltgate_protocol::proto::reflected().map_err(internal)?;
             let reflection = || {
                 tonic_reflection::server::Builder::configure().register_file_descriptor_set(reflected.clone())
             };
@@ -454,7 +454,7 @@ impl Running {
 
     fn serve_probes(&mut self, listener: TcpListener) {
         let routes = probes::router(Arc::clone(&self.state));
-        let listener = probes::LimitedListener::new(listener);
+        let listener = LimitedListener::new(listener);
         self.state.admission.pools.add([Arc::clone(&listener.pool)]);
         // This server ignores draining, so that probes can report that the node is stopping.
         let serving = supervise(
@@ -543,7 +543,7 @@ fn peers_only(state: Arc<ServerState>) -> impl Fn(Request<()>) -> Result<Request
         let (Some(caller), Some(id)) = (caller, node_id) else {
             let reason = "the peer port accepts only node certificates";
             return Err(
-                haltgate_wire::RpcError::new(haltgate_wire::Code::PermissionDenied, reason).to_status(),
+                haltgate_protocol::RpcError::new(haltgate_protocol::Code::PermissionDenied, reason).to_status(),
             );
         };
         let state = Arc::clone(&state);
@@ -565,25 +565,6 @@ pub(crate) fn create_private_dir(data_dir: &Path) {
     let _created = DirBuilder::new().recursive(true).mode(OWNER).create(data_dir);
     if let Err(error) = fs::set_permissions(data_dir, Permissions::from_mode(OWNER)) {
         tracing::warn!(%error, data_dir = %data_dir.display(), "cannot restrict the permissions of the data directory; other users may be able to read it");
-    }
-}
-
-/// Raises the soft limit on open files to the hard limit, because each connection needs a file
-/// descriptor. Returns the resulting limit, or `None` if it is unlimited.
-pub fn raise_file_limit() -> Option<u64> {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    if current == maximum {
-        return maximum;
-    }
-    let raise_to = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum }).map(|()| current);
-    // macOS can report an unlimited hard limit, and yet reject a soft limit above `OPEN_MAX`.
-    let fallback = current.max(Some(MACOS_OPEN_MAX));
-    match raise_to(maximum).or_else(|_| raise_to(fallback)) {
-        Ok(limit) => limit,
-        Err(error) => {
-            tracing::warn!(%error, ?current, "cannot raise the limit on open files");
-            current
-        }
     }
 }
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use haltgate_decision::AgentId;
 use haltgate_terminal::input_file;
-use haltgate_wire::proto::shackle::v1::RegisterRequest;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::proto::shackle::v1::RegisterRequest;
+use haltgate_protocol::{Code, RpcError};
 use ring::hmac;
 use serde::Deserialize;
 use tokio::net::UnixStream;
@@ -108,7 +108,7 @@ impl Agents {
             return Err(EntryError::NoUsers);
         }
         let key = config.hmac_key_file.map(|file| read_key(&dir.join(file)));
-        haltgate_wire::attribution::parse(&config.team, &config.user, &config.tags)
+        haltgate_protocol::attribution::parse(&config.team, &config.user, &config.tags)
             .map_err(EntryError::Attribution)?;
         let identity = RegisterRequest {
             agent_id: config.id,

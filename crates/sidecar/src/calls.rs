@@ -10,9 +10,9 @@ use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::{Attempt, OutcomeReport, Step, attempt_token, relay_token, request_id};
 use haltgate_decision::{Digest, SessionKey};
 use haltgate_http_api::Caller as _;
-use haltgate_wire::agent::report::ERROR_MESSAGE_BYTES_MAX;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_protocol::agent::report::ERROR_MESSAGE_BYTES_MAX;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -100,8 +100,8 @@ impl Calls {
         memory: OwnedSemaphorePermit,
     ) -> Result<Value, RpcError> {
         let estimated_cost_usd = call.estimated_cost.unwrap_or_default();
-        haltgate_wire::money::dollars("estimated_cost", estimated_cost_usd)?;
-        haltgate_wire::agent::check_params_size(call.parameters.get().as_bytes())?;
+        haltgate_protocol::money::dollars("estimated_cost", estimated_cost_usd)?;
+        haltgate_protocol::agent::check_params_size(call.parameters.get().as_bytes())?;
         let register = sp::RegisterRequest {
             session_key: session_key(&call.session_id)?,
             framework: "shackle".to_owned(),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use haltgate_client::OpenError;
-use haltgate_local_node::agent_connection::ConnectionError;
+use haltgate_connection::agent_connection::ConnectionError;
 use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 
 /// The reason why the sidecar cannot start.
@@ -87,7 +87,7 @@ pub enum EntryError {
     InvalidId(&'static str),
     /// The team, the user or a tag is invalid.
     #[error(transparent)]
-    Attribution(haltgate_wire::ValidationError),
+    Attribution(haltgate_protocol::ValidationError),
     /// The entry has neither users nor groups.
     #[error("uids must list at least one user ID, unless gids is set")]
     NoUsers,

@@ -8,7 +8,7 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::process::Stdio;
 
-use haltgate_wire::validate::{escape, is_visible};
+use haltgate_protocol::validate::{escape, is_visible};
 use serde_json::Value;
 
 use crate::Diagnostic;

@@ -11,9 +11,9 @@ use chaos::grpc_requests::{register, search_call};
 use haltgate_audit::verdict_replay::Replayer;
 use haltgate_audit::{KeyRing, Start, Unsealed, Verifier};
 use haltgate_client::{Client, nonce, request_id};
-use haltgate_wire::proto::haltgate::audit::v1 as proto;
-use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::audit::v1 as proto;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 use crate::clock_skew::{HOUR, start_ahead};
 
@@ -142,12 +142,12 @@ async fn verify_and_replay(cluster: &Cluster, node: usize) -> u64 {
     while let Some(message) = stream.message().await.unwrap() {
         match message.item.unwrap() {
             Item::Entry(entry) => {
-                let entry = haltgate_wire::audit::entry(&entry).unwrap();
+                let entry = haltgate_protocol::audit::entry(&entry).unwrap();
                 verifier.push_entry(&entry).unwrap();
                 replayer.push(&entry).unwrap();
             }
             Item::Seal(seal) => verifier
-                .push_seal(&haltgate_wire::audit::seal(&seal).unwrap())
+                .push_seal(&haltgate_protocol::audit::seal(&seal).unwrap())
                 .unwrap(),
         }
     }

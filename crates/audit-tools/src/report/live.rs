@@ -5,9 +5,9 @@
 
 use haltgate_audit::{Entry, EntrySignature, KeyRing};
 use haltgate_client::remote::Remote;
-use haltgate_wire::proto::haltgate::audit::v1::AuditStreamRequest;
-use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use haltgate_wire::proto::shackle::v1::AuditEntry;
+use haltgate_protocol::proto::haltgate::audit::v1::AuditStreamRequest;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_protocol::proto::shackle::v1::AuditEntry;
 
 use crate::error::ToolError;
 use crate::evidence::Collector;
@@ -82,7 +82,7 @@ async fn read(
         match response.item {
             Some(Item::Entry(message)) => visit(&message)?,
             Some(Item::Seal(message)) => {
-                let seal = haltgate_wire::audit::seal(&message).map_err(ToolError::InvalidResponse)?;
+                let seal = haltgate_protocol::audit::seal(&message).map_err(ToolError::InvalidResponse)?;
                 if seal.to >= until {
                     return Ok(seal.to);
                 }
@@ -94,7 +94,7 @@ async fn read(
 }
 
 fn verified_entry(message: &AuditEntry, keys: &KeyRing) -> Result<Entry, ToolError> {
-    let entry = haltgate_wire::audit::entry(message).map_err(ToolError::InvalidResponse)?;
+    let entry = haltgate_protocol::audit::entry(message).map_err(ToolError::InvalidResponse)?;
     let sequence = entry.sequence;
     let invalid = || ToolError::InvalidEntrySignature { sequence };
     let signature = EntrySignature {

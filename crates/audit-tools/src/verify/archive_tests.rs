@@ -1,8 +1,8 @@
 //! Tests the verification of an archive, alone and together with an export.
 
 use haltgate_audit::{ChainHead, Entry, Seal, Unsealed, link};
-use haltgate_store::{Location, ObjectStorage, Segment};
-use haltgate_wire::audit_export::Line;
+use haltgate_archive::{Location, ObjectStorage, Segment};
+use haltgate_protocol::audit_export::Line;
 use serde_json::{Value, json};
 
 use super::tamper_tests::{export, signer, text};

@@ -12,7 +12,7 @@ use haltgate_decision::{NanoUsd, Timestamp, Verdict};
 use serde_json::{Value, json};
 
 use super::{ExportChecker, TrustedInputs, not_authenticated};
-use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
+use haltgate_protocol::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 const ENTRIES: u64 = 300;
 /// The number of entries per seal.

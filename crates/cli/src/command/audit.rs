@@ -10,16 +10,15 @@ use haltgate_audit_tools::checkpoint::fetch as fetch_checkpoint;
 use haltgate_audit_tools::export;
 use haltgate_decision::Attribution;
 use haltgate_state_machine::Scope;
-use haltgate_terminal::output;
-use haltgate_wire::proto::haltgate::audit::v1 as proto;
-use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::proto::haltgate::audit::v1 as proto;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
 use serde_json::json;
+use haltgate_protocol::audit_export::{EntryLine, Line};
 
 pub use self::search::warn_if_index_is_behind;
 use crate::args::{Audit, Output, TailAudit};
-use crate::error::CliError;
 use crate::lookup::{self, Among};
-use haltgate_wire::audit_export::{EntryLine, Line};
 
 mod checkpoint;
 mod explain;
@@ -162,7 +161,7 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
         let Some(Item::Entry(message)) = item.item else {
             continue;
         };
-        let entry = haltgate_wire::audit::entry(&message).map_err(CliError::failure)?;
+        let entry = haltgate_protocol::audit::entry(&message).map_err(CliError::failure)?;
         if filter.as_ref().is_none_or(|scope| is_about(&entry, scope)) {
             output.summary(json!(entry_line(&entry)), row(&entry));
         }

@@ -9,15 +9,15 @@ use std::time::Duration;
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_state_machine::budget::canonical_model;
-use haltgate_terminal::output;
-use haltgate_wire::admin::budget::{parse_filter, parse_settings, settings_with_amount};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::admin::budget::{parse_filter, settings_with_amount};
+use haltgate_conversions::admin::budget::parse_settings;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
 pub use self::display::{balance_json, overdraft, print_balances};
 use self::names::Purpose;
 use crate::args::{BalanceChange, Budget, BudgetChange, NamedBudget, Output, SetBudget};
-use crate::error::CliError;
 
 /// A change to one balance.
 #[derive(Clone, Copy, PartialEq, Eq)]

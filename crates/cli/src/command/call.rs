@@ -9,15 +9,14 @@ use std::time::Duration;
 
 use haltgate_client::{Attempt, Client, Credentials, Step, attempt_token, error_detail, request_id};
 use haltgate_decision::{Digest, NanoUsd, hex};
-use haltgate_terminal::ExitStatus;
+use haltgate_terminal::{ExitStatus, CliError};
 use haltgate_terminal::output::{self, Style};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::args::{Call, CallConnection, Output};
 use crate::connection::dollars_to_nanos;
-use crate::error::CliError;
 use crate::lookup::SESSION_ID_PREFIX;
 
 const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY (for `haltgate dev`, \

@@ -6,20 +6,20 @@
 mod execute;
 mod report;
 
-use haltgate_apply::file::{self, Syntax};
-use haltgate_apply::plan::{self, Plan};
-use haltgate_apply::state::{self, State};
-use haltgate_apply::{channels, diff, issuers};
+use haltgate_planner::file::{self, Syntax};
+use haltgate_planner::plan::{self, Plan};
+use haltgate_planner::state::{self, State};
+use haltgate_planner::{channels, diff, issuers};
 use haltgate_client::remote::Remote;
 use haltgate_state_machine::Owner;
-use haltgate_terminal::{ExitStatus, input_file, output};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{ExitStatus, input_file, output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
 use self::execute::{execute, send};
 use crate::args::{Apply, Output, RemoteArgs};
 use crate::command::guard::shadow;
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 
 /// The limit for standard input, which is enough for several thousand guards of the largest size.
 const INPUT_BYTES_MAX: u64 = 256 << 20;
@@ -33,7 +33,7 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
         true => input_file::read_stdin(INPUT_BYTES_MAX)?,
         false => input_file::read_text(path)?,
     };
-    let invalid = |error: haltgate_wire::ValidationError| {
+    let invalid = |error: haltgate_protocol::ValidationError| {
         file_error(path)(error).with_hint("nothing was changed; see docs/how-to/apply-a-configuration.md")
     };
     if path

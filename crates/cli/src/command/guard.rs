@@ -6,7 +6,6 @@
 
 mod bundle;
 pub mod files;
-mod import_tools;
 pub mod preview;
 pub mod scopes;
 pub mod shadow;
@@ -14,15 +13,14 @@ pub mod shadow;
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_state_machine::{GuardScope, Scope};
-use haltgate_terminal::output;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1::GuardConfig;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1::GuardConfig;
 use serde_json::{Value, json};
 use tonic::Code;
 
 use self::preview::{print_lint_warnings, print_preview, setting_json, warn_if_less_strict};
-use crate::args::{ChangeGuard, Guard, Output, SetGuard, Tools};
-use crate::error::CliError;
+use crate::args::{ChangeGuard, Guard, Output, SetGuard};
 use crate::results;
 
 const COLUMNS: &str =
@@ -33,7 +31,6 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
         Guard::Set(args) => set(args, output).await?,
         Guard::Preset { presets } => output::outln!("{}", files::preset_text(&presets)?.trim_end()),
         Guard::Limits { file } => output::outln!("{}", files::read_as_limits(&file)?),
-        Guard::Tools(Tools::Import { file, prefix }) => import_tools::run(&file, &prefix)?,
         Guard::Bundle(command) => bundle::run(command, output).await?,
         Guard::Shadow(command) => Box::pin(shadow::run(command, output)).await?,
         Guard::Delete(args) => delete(args, output).await?,
@@ -73,17 +70,13 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
             remote,
             scope,
             owner,
-            resolved,
             ..
         } => {
             let scope = scopes::existing(&scope, &owner, &remote).await?;
-            let mut guard = fetch(&remote.connect()?, &scope).await?.unwrap_or(admin::Guard {
+            let guard = fetch(&remote.connect()?, &scope).await?.unwrap_or(admin::Guard {
                 scope,
                 ..Default::default()
             });
-            if resolved {
-                guard.source.clear();
-            }
             match output {
                 Output::Json => output::outln!("{}", guard_json(guard)?),
                 Output::Table => output::outln!("{}", as_file(&guard)?.trim_end()),
@@ -125,7 +118,8 @@ async fn set(SetGuard { change, file }: SetGuard, output: Output) -> Result<(), 
     // A mistyped name would create a guard that no session uses.
     let is_new = scope.contains("/guard/") && matches!(fetch(&remote, &scope).await, Ok(None));
     let shadow_scopes = shadow::list(&remote).await.ok();
-    let response = put(&remote, &scope, config, source, &change).await?;
+    let signature = bundle::parse_signature(&change.signature)?;
+    let response = put(&remote, &scope, config, source, change.reason, signature).await?;
     if is_new {
         output::warning(&format!(
             "{scope} had no guard before; check that the name is correct"
@@ -142,20 +136,21 @@ async fn set(SetGuard { change, file }: SetGuard, output: Output) -> Result<(), 
     Ok(())
 }
 
-/// Writes a guard with the reason and the signature of `change`. `source` is the text of its file.
+/// Writes a guard. `source` is the text of its file.
 async fn put(
     remote: &Remote,
     scope: &str,
     config: GuardConfig,
     source: String,
-    change: &ChangeGuard,
+    justification: String,
+    signature: Vec<u8>,
 ) -> Result<admin::GuardsPutResponse, CliError> {
     let request = admin::GuardsPutRequest {
         request_id: request_id(),
         scope: scope.to_owned(),
         config: Some(config),
-        justification: change.reason.clone(),
-        signature: bundle::parse_signature(&change.signature)?,
+        justification,
+        signature,
         source,
     };
     Ok(Box::pin(remote.call(request)).await?)
@@ -275,8 +270,8 @@ pub fn display_error(error: impl std::fmt::Display) -> CliError {
 
 #[cfg(test)]
 mod tests {
-    use haltgate_wire::admin::{guard_bundle, stored_guard};
-    use haltgate_wire::guard_config::file;
+    use haltgate_conversions::admin::{guard_bundle, stored_guard};
+    use haltgate_protocol::guard_config::file;
 
     use super::{admin, as_file};
 

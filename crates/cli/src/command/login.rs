@@ -1,16 +1,16 @@
 //! `haltgate login`, `haltgate logout` and `haltgate whoami`.
 
 use haltgate_decision::NanoUsd;
-use haltgate_local_node::local_node::LocalNode;
-use haltgate_local_node::saved_login::{Flow, SavedLogin, normalize_url};
+use haltgate_connection::local_node::LocalNode;
+use haltgate_connection::saved_login::{Flow, SavedLogin, normalize_url};
 use haltgate_terminal::output::{self, one_line, outln};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use crate::args::{Login, Output, RemoteArgs};
 use crate::command::budget::{balance_json, print_balances};
 use crate::command::context;
-use crate::error::CliError;
 
 /// The number of runs and denials in the tables of `whoami`. The JSON output has all of them.
 const ROWS_SHOWN: usize = 5;

@@ -13,27 +13,24 @@ pub mod check_text;
 mod evaluate_calls;
 mod run_test_file;
 mod simulate;
-mod simulate_breakers;
 
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{NanoUsd, Signals};
-use haltgate_terminal::{ExitStatus, output};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
-use haltgate_wire::proto::shackle::v1::{PreExecResponse, Verdict};
+use haltgate_terminal::{ExitStatus, output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_check_request::Subject;
+use haltgate_protocol::proto::shackle::v1::{PreExecResponse, Verdict};
 use serde_json::json;
 
 use crate::args::{CheckPolicy, EvaluateGuard, Output};
 use crate::command::guard::display_error;
 use crate::connection::dollars_to_nanos;
-use crate::error::CliError;
 use crate::lookup::{self, Among};
 
 pub async fn run(command: EvaluateGuard, output: Output) -> Result<(), CliError> {
     match command {
         EvaluateGuard::Check(args) => check(*args, output).await,
         EvaluateGuard::Simulate(args) => Box::pin(simulate::run(*args, output)).await,
-        EvaluateGuard::SimulateBreakers(args) => simulate_breakers::simulate(&args, output),
         EvaluateGuard::Test { file, guard } => run_test_file::run(&file, guard, output),
         EvaluateGuard::Evaluate { file, guard } => evaluate_calls::run(&file, guard.as_deref(), output),
     }
@@ -70,7 +67,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
         "explanation": response.explanation,
         "signals": response.signals,
         "labels": response.labels,
-        "findings": haltgate_wire::agent::labels::describe_findings(&response.signals, &response.labels),
+        "findings": haltgate_protocol::agent::labels::describe_findings(&response.signals, &response.labels),
         "points": response.points,
         "level": response.level,
         "blocked_by": response.blocked_by_scope,

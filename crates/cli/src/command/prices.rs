@@ -4,17 +4,18 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use haltgate_decision::{NanoUsd, Timestamp};
-use haltgate_doctor::Problem;
-use haltgate_local_node::local_node;
+use haltgate_health::Problem;
+use haltgate_connection::local_node;
 use haltgate_pipeline::prices::{DOWNLOAD_URL, PriceTable, PriceTableError};
 use haltgate_state_machine::GuardScope;
 use haltgate_state_machine::row::price::PriceFile;
 use haltgate_terminal::output::{self, outln};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
+use haltgate_terminal::CliError;
 
 use crate::args::{ChangePrices, Output, Prices, RemoteArgs, ShowPrices};
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 use crate::results;
 
 const COLUMNS: &str = "above_input_tokens input cache_read cache_write cache_write_1h output";
@@ -23,7 +24,7 @@ pub async fn run(command: Prices, output: Output) -> Result<(), CliError> {
     match command {
         Prices::Show(args) => show(&args, output).await,
         Prices::Load(args) => {
-            let (file, _) = read_table(&args.file, args.date)?;
+            let file = read_table(&args.file, args.date)?;
             set_table(Some(file), args.change, output).await
         }
         Prices::Reset(args) => set_table(None, args, output).await,
@@ -35,7 +36,7 @@ async fn set_table(file: Option<PriceFile>, args: ChangePrices, output: Output) 
         request_id: haltgate_client::request_id(),
         date_ns: file
             .as_ref()
-            .map_or(0, |file| haltgate_wire::agent::nanoseconds(file.date)),
+            .map_or(0, |file| haltgate_protocol::agent::nanoseconds(file.date)),
         table_gzip: file.map(|file| file.gzip).unwrap_or_default(),
         justification: args.reason.unwrap_or_default(),
     };
@@ -57,7 +58,7 @@ async fn set_table(file: Option<PriceFile>, args: ChangePrices, output: Output) 
 }
 
 /// Reads and validates a price table. Without `date_ns`, its date is the file's modification time.
-fn read_table(path: &Path, date_ns: Option<i64>) -> Result<(PriceFile, PriceTable), CliError> {
+fn read_table(path: &Path, date_ns: Option<i64>) -> Result<PriceFile, CliError> {
     let json = std::fs::read(path).map_err(file_error(path))?;
     let nanos = match date_ns {
         Some(nanos) => nanos.unsigned_abs(),
@@ -78,13 +79,13 @@ fn read_table(path: &Path, date_ns: Option<i64>) -> Result<(PriceFile, PriceTabl
             .with_hint(format!("the file must have the format of {DOWNLOAD_URL}"))
     };
     let file = PriceTable::compress(&json, Timestamp::from_nanos(nanos)).map_err(invalid)?;
-    let table = PriceTable::from_file(&file).map_err(invalid)?;
-    Ok((file, table))
+    PriceTable::from_file(&file).map_err(invalid)?;
+    Ok(file)
 }
 
 /// Returns a problem if the table of the cluster that `remote` connects to is out of date.
 pub fn check_prices(table: &admin::PriceTableInfo, remote: &RemoteArgs) -> Option<Problem> {
-    let problem = haltgate_doctor::price_table::check(table, DOWNLOAD_URL, SystemTime::now())?;
+    let problem = haltgate_health::price_table::check(table, DOWNLOAD_URL, SystemTime::now())?;
     Some(match remote.is_local_admin() {
         true => problem.for_local_node(),
         false => problem,
@@ -94,14 +95,6 @@ pub fn check_prices(table: &admin::PriceTableInfo, remote: &RemoteArgs) -> Optio
 pub fn warn_about_prices(problem: &Problem) {
     output::warning(&problem.problem);
     output::hint(&problem.fix);
-}
-
-/// Returns the table to use without a cluster.
-fn offline_table(args: &ShowPrices) -> Result<PriceTable, CliError> {
-    match &args.table {
-        Some(path) => Ok(read_table(path, None)?.1),
-        None => Ok(PriceTable::built_in()),
-    }
 }
 
 async fn show(args: &ShowPrices, output: Output) -> Result<(), CliError> {
@@ -125,7 +118,7 @@ async fn show(args: &ShowPrices, output: Output) -> Result<(), CliError> {
             "the price table {} has no token prices for {}",
             prices.table, args.model
         ));
-        let table = offline_table(args)?;
+        let table = PriceTable::built_in();
         let similar = table.similar_models(&args.model);
         if !similar.is_empty() {
             output::hint(&format!("did you mean {}?", similar.join(" or ")));
@@ -155,12 +148,12 @@ async fn fetch(args: &ShowPrices) -> Result<admin::PriceList, CliError> {
             let hint = "set HALTGATE_ENDPOINTS, HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY";
             return Err(CliError::usage("--agent requires a cluster").with_hint(hint));
         }
-        if args.table.is_none() && !args.built_in && local_node::LocalNode::exists() {
+        if !args.built_in && local_node::LocalNode::exists() {
             output::note(
                 "this is the built-in price; `haltgate --context local budget prices show` gives the one for your runs",
             );
         }
-        let table = offline_table(args)?;
+        let table = PriceTable::built_in();
         return Ok(table.describe(&args.model, &provider, None));
     };
     let default_scope = if remote.is_local_admin() {

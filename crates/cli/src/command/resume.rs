@@ -7,17 +7,16 @@
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_state_machine::Scope;
-use haltgate_terminal::output;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
-use haltgate_wire::proto::shackle::v1::{SessionState, SessionStatus};
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_check_request::Subject;
+use haltgate_protocol::proto::shackle::v1::{SessionState, SessionStatus};
 use serde_json::json;
 use tonic::Code;
 
 use crate::args::{Output, Resume};
 use crate::command::context::program;
 use crate::command::session::{fetch, status_name, warn_latched};
-use crate::error::CliError;
 use crate::lookup::{self, Among};
 
 pub async fn run(args: Resume, output: Output) -> Result<(), CliError> {

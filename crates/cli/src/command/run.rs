@@ -1,13 +1,13 @@
 //! `haltgate run`: runs a command whose model requests pass through a proxy.
 
-use haltgate_coding_agents::run::Options;
+use haltgate_run::Options;
 use haltgate_decision::NanoUsd;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_terminal::CliError;
 
 use crate::args::Run;
 use crate::command::guard;
 use crate::connection::dollars_to_nanos;
-use crate::error::CliError;
 
 pub async fn run(args: Run) -> Result<(), CliError> {
     let options = Options {
@@ -20,7 +20,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
         default_max_output_tokens: args.default_max_output_tokens,
         command: args.command,
     };
-    Ok(Box::pin(haltgate_coding_agents::run::run(options)).await?)
+    Box::pin(haltgate_run::run(options)).await
 }
 
 /// Returns the limits of the run. If both the guard file and `--budget` set a budget, the lower one
@@ -29,7 +29,7 @@ fn limits(args: &Run) -> Result<sp::GuardConfig, CliError> {
     let file = args.guard.as_deref().map(guard::files::read);
     let mut limits = file.transpose()?.unwrap_or_default();
     if let Some(budget) = &args.budget {
-        let budget = haltgate_wire::money::to_dollars(NanoUsd::new(dollars_to_nanos(budget)?));
+        let budget = haltgate_protocol::money::to_dollars(NanoUsd::new(dollars_to_nanos(budget)?));
         let in_file = limits.budget_usd.filter(|usd| *usd > 0.0);
         limits.budget_usd = Some(in_file.map_or(budget, |usd| usd.min(budget)));
     }

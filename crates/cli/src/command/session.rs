@@ -8,16 +8,15 @@ mod calls;
 mod runs;
 
 use haltgate_client::remote::Remote;
-use haltgate_client::{Registration, request_id};
+use haltgate_client::request_id;
 use haltgate_decision::NanoUsd;
-use haltgate_terminal::output;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
 
-use crate::args::{Output, RegisterSession, Session, SessionLabels};
+use crate::args::{Output, Session, SessionLabels};
 use crate::command::{budget, context, kill_switch};
-use crate::error::CliError;
 use crate::lookup::{self, Among};
 
 /// The fields that `session show` prints, most important first.
@@ -50,22 +49,6 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
         }};
     }
     match command {
-        Session::Register(args) => {
-            let RegisterSession {
-                remote,
-                org,
-                agent,
-                guard,
-            } = args;
-            let registration = Registration {
-                organization: org.unwrap_or_default(),
-                agent,
-                guard,
-                ..Registration::default()
-            };
-            let response = remote.agent_client()?.register(&registration).await?;
-            output.summary(json!({ "session": response.session_id }), &response.session_id);
-        }
         Session::List { remote, scope } => list(&remote.connect()?, &scope, output).await?,
         Session::Runs(args) => runs::list(args, output).await?,
         Session::ClearRuns(args) => runs::clear(args, output).await?,
@@ -169,7 +152,7 @@ async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
     let state = fetch(&remote, session_id).await?.unwrap_or_default();
     let message = match state.labels.is_empty() {
         true => "The session has no labels.".to_owned(),
-        false => haltgate_wire::agent::labels::describe_findings(&[], &state.labels),
+        false => haltgate_protocol::agent::labels::describe_findings(&[], &state.labels),
     };
     let value = json!({ "session": state.session_id, "labels": state.labels });
     output.summary(value, message);
@@ -214,7 +197,7 @@ fn has_balance(state: &sp::SessionState) -> bool {
 
 fn session_json(state: &sp::SessionState) -> Value {
     let budget = |usd: f64| has_balance(state).then_some(usd);
-    let held = haltgate_wire::money::to_dollars(NanoUsd::new(state.budget_held_nanos));
+    let held = haltgate_protocol::money::to_dollars(NanoUsd::new(state.budget_held_nanos));
     json!({
         "session": state.session_id,
         "organization": state.organization_id,

@@ -2,14 +2,14 @@
 
 use haltgate_coding_agents::FileChange;
 use haltgate_coding_agents::setup::{Installation, OnGuardReplaced, Options, Target, managed_files};
-use haltgate_local_node::agent_connection::preset_guard;
+use haltgate_connection::agent_connection::preset_guard;
 use haltgate_terminal::output::{self, outln};
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use crate::args::{McpSelection, Output, Setup};
 use crate::command::guard;
-use crate::error::CliError;
 
 pub async fn run(args: Setup, output: Output) -> Result<(), CliError> {
     if args.managed {
@@ -49,10 +49,7 @@ struct SetupCommand {
 
 impl SetupCommand {
     async fn install(&self, target: &Target) -> Result<(), CliError> {
-        let mut plan = self.plan(target)?;
-        if !self.args.dry_run {
-            plan.probe_remote_servers().await;
-        }
+        let plan = self.plan(target)?;
         if self.confirm(&plan.changes, plan.note.clone())? {
             let warn: OnGuardReplaced =
                 |preview| guard::preview::warn_if_less_strict(preview.map_err(CliError::from));

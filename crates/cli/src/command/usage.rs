@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 
 use haltgate_decision::NanoUsd;
 use haltgate_terminal::output::{self, outln};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Map, Value, json};
+use haltgate_terminal::CliError;
 
 use crate::args::{Output, Usage, UsagePeriod};
-use crate::error::CliError;
 use crate::results;
 
 /// The columns that follow those of the groups and the amounts.
@@ -64,10 +64,10 @@ async fn fetch(args: &Usage) -> Result<(Vec<admin::UsageRow>, admin::UsageGetRes
         interval: interval.into(),
         group_by: args.by.clone(),
         filter: args.filter.clone(),
-        page_size: haltgate_wire::admin::usage::USAGE_PAGE_MAX,
+        page_size: haltgate_conversions::admin::usage::USAGE_PAGE_MAX,
         page_token: String::new(),
     };
-    haltgate_wire::admin::usage::filter(&request).map_err(|error| match &*error.field {
+    haltgate_conversions::admin::usage::filter(&request).map_err(|error| match &*error.field {
         "group_by" => CliError::usage(format!("--by {}", error.reason)),
         "filter" => CliError::usage(format!("--where {}", error.reason)),
         _ => CliError::usage(error),
@@ -184,7 +184,7 @@ fn print_table(rows: &[admin::UsageRow], groups: &[&str], summary: &admin::Usage
         let text = |row| {
             format!(
                 "{:.4}",
-                haltgate_wire::money::to_dollars(NanoUsd::new(amount(row)))
+                haltgate_protocol::money::to_dollars(NanoUsd::new(amount(row)))
             )
         };
         let width = rows.iter().map(|row| text(row).len()).max().unwrap_or(0);
@@ -231,7 +231,7 @@ fn to_csv(rows: &[admin::UsageRow], groups: &[&str]) -> Result<String, csv::Erro
 
 #[cfg(test)]
 mod tests {
-    use haltgate_wire::proto::haltgate::admin::v1::UsageRow;
+    use haltgate_protocol::proto::haltgate::admin::v1::UsageRow;
 
     use super::to_csv;
 

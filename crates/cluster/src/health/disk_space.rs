@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use haltgate_store::{DiskMonitor, DiskPressure, DiskSpace};
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

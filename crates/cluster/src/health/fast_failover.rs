@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_store::{Member, Vote};
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;

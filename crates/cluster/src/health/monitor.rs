@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use haltgate_decision::Timestamp;
 use haltgate_store::Member;
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use tokio::time::Instant;
 
 use crate::error::OutOfService;

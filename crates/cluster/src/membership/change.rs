@@ -19,7 +19,7 @@ use std::time::Duration;
 use haltgate_state_machine::command::{ActivateVersion, Principal, RecordMembership};
 use haltgate_state_machine::{Command, Refusal, Reply};
 use haltgate_store::{Member, injected_bug};
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};

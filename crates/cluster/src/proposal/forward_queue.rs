@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};

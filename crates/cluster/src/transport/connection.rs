@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use haltgate_store::Member;
-use haltgate_wire::proto::haltgate::peer::v1::peer_client::PeerClient;
+use haltgate_protocol::proto::haltgate::peer::v1::peer_client::PeerClient;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -244,7 +244,7 @@ impl Dialer {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use haltgate_wire::proto::haltgate::peer::v1::ForwardRequest;
+    use haltgate_protocol::proto::haltgate::peer::v1::ForwardRequest;
 
     use super::*;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use haltgate_store::{Member, Raft, Snapshot, SnapshotData, Vote};
-use haltgate_wire::proto::haltgate::peer::v1 as peer;
-use haltgate_wire::proto::haltgate::peer::v1::install_snapshot_request::Part;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1::install_snapshot_request::Part;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes};

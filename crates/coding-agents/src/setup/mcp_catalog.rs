@@ -11,16 +11,17 @@ use std::path::{Path, PathBuf};
 
 use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::request_id;
-use haltgate_local_node::NodeError;
-use haltgate_local_node::local_node::{LocalNode, ORGANIZATION_SCOPE, state_dir};
+use haltgate_connection::NodeError;
+use haltgate_connection::local_node::{LocalNode, ORGANIZATION_SCOPE, state_dir};
 use haltgate_mcp::pins::PinFile;
 use haltgate_mcp::read_only_tools::catalog_entries;
 use haltgate_terminal::output;
-use haltgate_wire::guard_config::file;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1::{GuardConfig, ToolFact};
+use haltgate_protocol::guard_config::file;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1::{GuardConfig, ToolFact};
 use serde::{Deserialize, Serialize};
 use tonic::Code;
+use haltgate_protocol::RpcError;
 
 use super::error::SetupError;
 use super::{read_record, write_private, write_record};
@@ -137,7 +138,7 @@ impl McpCatalog {
             let entries = pinned_entries(server)?;
             let mut extended = guard.clone();
             extended.tools.extend_from_slice(&entries);
-            if file::validate(&extended).is_ok_and(|resolved| resolved.check_size().is_ok()) {
+            if is_accepted(&node, &extended).await? {
                 guard = extended;
                 self.entries.extend(entries);
             } else {
@@ -178,6 +179,23 @@ async fn read_guard(node: &LocalNode) -> Result<(GuardConfig, String), SetupErro
     };
     let authored = stored.file_text().ok().and_then(|text| file::parse(&text).ok());
     Ok((authored.or(stored.config).unwrap_or_default(), stored.source))
+}
+
+/// Returns whether the node would accept the organization's guard as valid and small enough.
+async fn is_accepted(node: &LocalNode, guard: &GuardConfig) -> Result<bool, SetupError> {
+    use haltgate_protocol::Code::{InvalidRequest, MessageTooLarge};
+    let preview = admin::GuardsPreviewRequest {
+        scope: ORGANIZATION_SCOPE.to_owned(),
+        config: Some(guard.clone()),
+        guards: Vec::new(),
+    };
+    match node.admin_pool()?.call(&preview, AGENT_RPC_TIMEOUT).await {
+        Ok(_) => Ok(true),
+        Err(status) => match RpcError::from_status(&status).code {
+            InvalidRequest | MessageTooLarge => Ok(false),
+            _ => Err(status.into()),
+        },
+    }
 }
 
 /// Stores the organization's guard, or deletes it if it is empty. Its version detects a conflict.

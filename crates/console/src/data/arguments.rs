@@ -3,9 +3,9 @@
 //! The audit log records every request that returns arguments. A page that shows them must
 //! therefore load them in as few requests as possible, and must not refresh itself.
 
-use haltgate_wire::proto::haltgate::admin::v1::{ArgumentsGetRequest, RecordedCall};
-use haltgate_wire::proto::shackle::v1::AuditEntry;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::proto::haltgate::admin::v1::{ArgumentsGetRequest, RecordedCall};
+use haltgate_protocol::proto::shackle::v1::AuditEntry;
+use haltgate_protocol::rpc::Rpc;
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

@@ -1,8 +1,8 @@
 //! Renders what is blocked now, and how to lift each block.
 
-use haltgate_wire::admin::block::title;
-use haltgate_wire::proto::haltgate::admin::v1::{Block, BlockKind};
+use haltgate_protocol::proto::haltgate::admin::v1::{Block, BlockKind};
 use maud::{Markup, html};
+use haltgate_protocol::admin::block_title;
 
 use crate::view::format::{self, budget_name, identity, relative_time, sentence_case};
 use crate::view::table::{Column, table};
@@ -21,7 +21,7 @@ pub fn block_table<'a>(blocks: impl IntoIterator<Item = &'a Block>, empty: Marku
         [
             subject(block),
             html! {
-                (badge(Tone::Bad, sentence_case(&title(block)))) " "
+                (badge(Tone::Bad, sentence_case(&block_title(block)))) " "
                 span.note { @if block.kind() == BlockKind::Trip { (reason_text(&block.reason)) } @else { (block.reason) } }
             },
             html! {

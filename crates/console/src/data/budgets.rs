@@ -5,8 +5,8 @@
 
 use haltgate_decision::Pattern;
 use haltgate_state_machine::row::budget::{UNLIMITED, Unit};
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

@@ -1,8 +1,8 @@
 //! Renders denial reasons and sessions from the search index, and warns if the index is behind.
 
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::haltgate::admin::v1::GuardsGetRequest;
-use haltgate_wire::proto::haltgate::audit::v1::{AuditCountDenialsRequest, AuditSession};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1::GuardsGetRequest;
+use haltgate_protocol::proto::haltgate::audit::v1::{AuditCountDenialsRequest, AuditSession};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

@@ -1,8 +1,8 @@
 //! Announces shadow mode, and renders the calls that would have been blocked.
 
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::haltgate::admin::v1::GuardsListRequest;
-use haltgate_wire::proto::haltgate::audit::v1::{AuditCountDenialsRequest, DenialCount};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1::GuardsListRequest;
+use haltgate_protocol::proto::haltgate::audit::v1::{AuditCountDenialsRequest, DenialCount};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

@@ -1,7 +1,7 @@
 //! The time ranges of the pages that show usage. Days start at midnight UTC, as they do in the
 //! usage totals.
 
-use haltgate_wire::ValidationError;
+use haltgate_protocol::ValidationError;
 use maud::{Markup, html};
 
 use crate::form::{QueryParams, query_param};

@@ -5,9 +5,9 @@
 
 use futures::StreamExt as _;
 use haltgate_audit::{KeyRing, Start, Unsealed, Verifier};
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_protocol::{Code, RpcError};
 
 use crate::auth::PageContext;
 use crate::layout::incomplete_response;
@@ -18,7 +18,7 @@ use crate::view::format::number;
 pub async fn verify_recent(ctx: &PageContext, count: u64) -> Result<String, RpcError> {
     let mut ring = KeyRing::default();
     for key in &ctx.call(audit::AuditListKeysRequest {}).await?.keys {
-        let key = haltgate_wire::audit::key(key)?;
+        let key = haltgate_protocol::audit::key(key)?;
         ring.trust(key.public, key.node).map_err(verification_error)?;
         if let Some(sequence) = key.retired_at {
             ring.retire(&key.key_id, sequence).map_err(verification_error)?;
@@ -33,8 +33,8 @@ pub async fn verify_recent(ctx: &PageContext, count: u64) -> Result<String, RpcE
     let mut verifier = Verifier::new(start, ring);
     let visit = |item| {
         match item {
-            Item::Entry(entry) => verifier.push_entry(&haltgate_wire::audit::entry(&entry)?),
-            Item::Seal(seal) => verifier.push_seal(&haltgate_wire::audit::seal(&seal)?),
+            Item::Entry(entry) => verifier.push_entry(&haltgate_protocol::audit::entry(&entry)?),
+            Item::Seal(seal) => verifier.push_seal(&haltgate_protocol::audit::seal(&seal)?),
         }
         .map_err(verification_error)
     };

@@ -8,8 +8,8 @@ use axum::extract::Request;
 use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Redirect, Response};
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use maud::{Markup, Render as _, html};
 
 use crate::auth::{AuthenticatedUser, PageContext};

@@ -8,10 +8,10 @@ use std::cmp::Reverse;
 use axum::extract::Path;
 use axum::response::Response;
 use futures::FutureExt as _;
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::audit::v1::AuditFindSessionsRequest;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::audit::v1::AuditFindSessionsRequest;
+use haltgate_protocol::rpc::Rpc;
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

@@ -1,12 +1,13 @@
 //! Lists the remembered answers, and the recent questions that an approver can turn into answers.
 
 use axum::response::Response;
-use haltgate_wire::admin::answer::{Question, display_subject, remember_request};
-use haltgate_wire::pagination::PAGE_MAX;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_conversions::admin::answer::{Question, remember_request};
+use haltgate_conversions::pagination::PAGE_MAX;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{RpcError, ValidationError};
 use maud::{Markup, html};
+use haltgate_protocol::admin::display_subject;
 
 use crate::auth::PageContext;
 use crate::form::CsrfForm;

@@ -6,12 +6,13 @@
 use axum::response::Response;
 use futures::{StreamExt as _, stream};
 use haltgate_decision::{hex, unhex};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
-use haltgate_wire::proto::shackle::v1::ApprovalStatus;
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
+use haltgate_protocol::proto::shackle::v1::ApprovalStatus;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
+use haltgate_conversions::admin::ballot;
 
 use crate::auth::PageContext;
 use crate::data::arguments::RecordedArguments;
@@ -241,21 +242,21 @@ pub fn pending_table<'a>(
 pub fn reason(approval: &admin::Approval) -> Markup {
     let message = match approval.rule_message.as_str() {
         "" if approval.reason.starts_with("policy:") => {
-            haltgate_wire::admin::approval::describe_findings(approval)
+            haltgate_conversions::admin::approval::describe_findings(approval)
         }
-        message if message.starts_with(haltgate_wire::admin::approval::ATTRIBUTION) => {
+        message if message.starts_with(haltgate_conversions::admin::approval::ATTRIBUTION) => {
             format!(
                 "{message} {}",
-                haltgate_wire::admin::approval::describe_findings(approval)
+                haltgate_conversions::admin::approval::describe_findings(approval)
             )
         }
         message => message.to_owned(),
     };
-    let exceeded = haltgate_wire::admin::approval::exceeded_budget(approval);
+    let exceeded = haltgate_conversions::admin::approval::exceeded_budget(approval);
     html! {
         @if approval.voided { "A guard has changed, so approving this request cancels it and the agent must ask again. " }
         (reason_text(&approval.reason))
-        @if let Some(approvers) = approval.required_approvers() { " Required approvers: " (approvers) "." }
+        @if let Some(approvers) = ballot::required_approvers(approval) { " Required approvers: " (approvers) "." }
         @for detail in [message, exceeded.as_ref().map(balance_sentence).unwrap_or_default()] {
             @if !detail.is_empty() { " " (detail) }
         }
@@ -368,7 +369,7 @@ fn history_row(hit: &AuditSearchHit, arguments: &RecordedArguments) -> Option<[M
         html! {
             @if is_decided {
                 (identity(&entry.operator_id))
-                @let note = haltgate_wire::audit::detail(entry).to_string();
+                @let note = haltgate_protocol::audit::detail(entry).to_string();
                 @if !note.is_empty() { q.note { (note) } }
             }
         },

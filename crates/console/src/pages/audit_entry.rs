@@ -3,9 +3,9 @@
 use axum::extract::Path;
 use axum::response::Response;
 use haltgate_decision::hex;
-use haltgate_wire::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditGetEntryRequest};
-use haltgate_wire::proto::shackle::v1::AuditEntry;
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_protocol::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditGetEntryRequest};
+use haltgate_protocol::proto::shackle::v1::AuditEntry;
+use haltgate_protocol::{RpcError, ValidationError};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;
@@ -59,7 +59,7 @@ async fn body(ctx: &PageContext, sequence: &str) -> Result<Markup, RpcError> {
         .optional("Session", session_link(ctx, &entry).await)
         .optional("Approval", (!entry.approval_id.is_empty()).then_some(approval))
         .row("Reason codes", entry.all_reasons.join(", "))
-        .row("Detail", haltgate_wire::audit::detail(&entry).to_string());
+        .row("Detail", haltgate_protocol::audit::detail(&entry).to_string());
     let integrity = PropertyList::default()
         .row("Signed", if response.sealed { "Yes" } else { "Not yet" })
         .row("Authenticated by node", &entry.authenticated_by_node)
@@ -111,7 +111,7 @@ async fn session_link(ctx: &PageContext, entry: &AuditEntry) -> Option<Markup> {
 /// of the guards and the positions of their rules are omitted, because only that command can
 /// resolve them.
 fn recorded_inputs(entry: &AuditEntry) -> Option<Markup> {
-    let mut lines = haltgate_audit::facts::lines(&haltgate_wire::audit::entry(entry).ok()?)?;
+    let mut lines = haltgate_audit::facts::lines(&haltgate_protocol::audit::entry(entry).ok()?)?;
     lines.retain(|(name, _)| !matches!(name.as_str(), "guards" | "rules" | "inspectors"));
     // Nearly every verdict records the repeat limit, which would look like the cause of a denial.
     let mut reasons = entry.all_reasons.iter().chain([&entry.reason]);

@@ -2,9 +2,9 @@
 //! the single balance of a session or of a guard's `budget_usd`.
 
 use axum::response::Response;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{RpcError, ValidationError};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

@@ -1,10 +1,10 @@
 //! Lists budgets, and lets operators create them.
 
 use axum::response::Response;
-use haltgate_wire::admin::budget::parse_filter;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_protocol::admin::budget::parse_filter;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

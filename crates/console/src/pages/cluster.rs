@@ -1,8 +1,8 @@
 //! Shows the cluster's members and the health of the node that serves the page.
 
 use axum::response::Response;
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

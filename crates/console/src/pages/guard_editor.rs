@@ -8,13 +8,13 @@ mod simulation;
 
 use axum::response::Response;
 use haltgate_state_machine::{GuardScope, Owner};
-use haltgate_wire::agent::labels::describe_findings;
-use haltgate_wire::guard_config::file;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
-use haltgate_wire::proto::shackle::v1::{GuardConfig, Verdict};
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_protocol::agent::labels::describe_findings;
+use haltgate_protocol::guard_config::file;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_check_request::Subject;
+use haltgate_protocol::proto::shackle::v1::{GuardConfig, Verdict};
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
 use similar::{ChangeTag, TextDiff};
 

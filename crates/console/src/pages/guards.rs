@@ -1,9 +1,9 @@
 //! Lists guards, and renders the effective settings of a scope.
 
 use axum::response::Response;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1::{GuardMode, RuleEffect};
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1::{GuardMode, RuleEffect};
+use haltgate_protocol::rpc::Rpc;
 use maud::{Markup, html};
 use serde_json::Value;
 

@@ -1,9 +1,9 @@
 //! Shows the calls whose outcome is not known, and lets operators reconcile or abort them.
 
 use axum::response::Response;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{RpcError, ValidationError};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

@@ -9,14 +9,14 @@ use axum::response::Response;
 use futures::FutureExt as _;
 use haltgate_audit::Detail;
 use haltgate_audit::entry::{RAN_WITHOUT_ALLOW, delegation_reason};
-use haltgate_wire::agent::labels::describe_findings;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::audit::v1::{
+use haltgate_protocol::agent::labels::describe_findings;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::audit::v1::{
     AuditFindSessionsRequest, AuditSearchHit, AuditSearchRequest, AuditSession,
 };
-use haltgate_wire::proto::shackle::v1::{AuditEntry, SessionState, SessionStatus, Verdict};
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_protocol::proto::shackle::v1::{AuditEntry, SessionState, SessionStatus, Verdict};
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{RpcError, ValidationError};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;
@@ -275,7 +275,7 @@ async fn children_card(ctx: &PageContext, parent: &AuditSession) -> Markup {
 
 /// Returns the session that delegated to the one that `registration` opened, if any.
 fn parent_session(registration: &AuditEntry) -> Option<String> {
-    match haltgate_wire::audit::detail(registration) {
+    match haltgate_protocol::audit::detail(registration) {
         Detail::SessionOpened { parent_session, .. } if !parent_session.is_empty() => Some(parent_session),
         _ => None,
     }
@@ -476,7 +476,7 @@ impl Timeline {
             @match entry.kind.as_str() {
                 "approval_decided" => {
                     (identity(&entry.operator_id)) " decided on " a href=(approval_url(&entry.approval_id)) { (name) }
-                    @let note = haltgate_wire::audit::detail(entry).to_string();
+                    @let note = haltgate_protocol::audit::detail(entry).to_string();
                     @if !note.is_empty() { q.note { (note) } }
                     @if entry.reason == "modify" { (self.arguments.summary(entry).unwrap_or_default()) }
                 },

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use axum::response::{IntoResponse as _, Redirect, Response};
 use futures::{StreamExt as _, stream};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditSession};
-use haltgate_wire::proto::shackle::v1::{SessionState, SessionStatus};
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditSession};
+use haltgate_protocol::proto::shackle::v1::{SessionState, SessionStatus};
+use haltgate_protocol::{RpcError, ValidationError};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;
@@ -281,7 +281,7 @@ async fn stopped_runs(ctx: &PageContext, query: &QueryParams, page: Url) -> Resu
         let (name, description) = format::scope_name(&run.scope);
         [
             html! { a.name href=(target) title=(run.scope) { (name) } " " span.quiet { (description) } },
-            html! { @for stop in haltgate_wire::admin::run::stops(run) { (badge(Tone::Bad, sentence_case(&stop))) " " } },
+            html! { @for stop in haltgate_conversions::admin::run::stops(run) { (badge(Tone::Bad, sentence_case(&stop))) " " } },
             relative_time(run.changed_at_ns),
         ]
     });

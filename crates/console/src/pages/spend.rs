@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 
 use axum::response::Response;
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::haltgate::admin::v1::UsageRow;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1::UsageRow;
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

@@ -5,7 +5,7 @@
 //! approver. Every page passes through [`reveal`] after it is rendered, so a template cannot forget
 //! this step.
 
-use haltgate_wire::validate::{escape, is_visible};
+use haltgate_protocol::validate::{escape, is_visible};
 
 /// The elements in which line breaks and tabs are displayed as they are.
 const MULTILINE_ELEMENTS: [&str; 3] = ["pre", "samp", "textarea"];

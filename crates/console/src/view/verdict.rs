@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use haltgate_audit::detail::BalanceReading;
 use haltgate_audit::facts::DecisionInputs;
 use haltgate_decision::{NanoUsd, Reason, ToolName};
-use haltgate_wire::agent::labels::describe_findings;
-use haltgate_wire::proto::haltgate::admin::v1::Balance;
-use haltgate_wire::proto::shackle::v1::{AuditEntry, Verdict};
+use haltgate_protocol::agent::labels::describe_findings;
+use haltgate_protocol::proto::haltgate::admin::v1::Balance;
+use haltgate_protocol::proto::shackle::v1::{AuditEntry, Verdict};
 use maud::{Markup, html};
 
 use crate::view::format::{SECOND, budget_name, dollars, dollars_text, sentence_case};
@@ -81,7 +81,7 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     if reason == Some(Reason::WithinThresholds) {
         return Markup::default();
     }
-    let decoded = haltgate_wire::audit::entry(entry).ok();
+    let decoded = haltgate_protocol::audit::entry(entry).ok();
     let inputs = decoded.as_ref().and_then(DecisionInputs::from_entry);
     let DecisionInputs {
         metadata, enforced, ..
@@ -98,7 +98,7 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
         Some(Reason::Policy(rule)) => {
             let signals = metadata.signals.iter();
             let signals =
-                signals.filter(|signal| haltgate_wire::agent::labels::is_relevant(*signal, &entry.reason));
+                signals.filter(|signal| haltgate_protocol::agent::labels::is_relevant(*signal, &entry.reason));
             let signals: haltgate_decision::Signals = signals.collect();
             html! {
                 @if let Some(message) = messages.get(rule) {
@@ -150,7 +150,7 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
 
 /// Describes the recorded state of a balance.
 pub fn balance_sentence(balance: &BalanceReading) -> String {
-    past_balance_sentence(&haltgate_wire::admin::account::recorded_balance(balance))
+    past_balance_sentence(&haltgate_conversions::admin::account::recorded_balance(balance))
 }
 
 /// Describes the state that a balance had at the time of a verdict.

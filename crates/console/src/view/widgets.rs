@@ -1,6 +1,6 @@
 //! The components that several pages use: headings, cards, badges, lists and form controls.
 
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::{Code, RpcError};
 use maud::{Markup, Render, html};
 
 use crate::view::url::Url;

@@ -7,6 +7,10 @@ use std::str::FromStr;
 
 use minicbor::{Decode, Encode};
 
+/// The end of the warning about a cost that was not charged, by which a client recognizes it.
+pub const UNCHARGED_WARNING: &str =
+    "USD was not charged, because it exceeds the guard's calls.max_overdraft_usd";
+
 const NANOS_PER_DOLLAR: u64 = 1_000_000_000;
 /// The number of decimal places needed to represent one nano-dollar.
 const DECIMALS_MAX: usize = 9;

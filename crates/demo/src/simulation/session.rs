@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use haltgate_client::{Client, request_id};
-use haltgate_wire::proto::shackle::v1::{self as sp, ApprovalStatus, Verdict};
+use haltgate_protocol::proto::shackle::v1::{self as sp, ApprovalStatus, Verdict};
 
 use crate::error::DemoError;
 use crate::simulation::clock::DemoClock;

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use haltgate_audit::{Entry, KeyRing, Kind, Start, Unsealed, Verifier};
 use haltgate_embedded::{Builder, Decision, Haltgate, UNAVAILABLE};
-use haltgate_wire::audit_export::{Line, unhex_array};
+use haltgate_protocol::audit_export::{Line, unhex_array};
 
 use crate::fixture::{TIMEOUT, call, run, start};
 

@@ -250,7 +250,7 @@ async fn same_code_runs_with_the_library_and_the_cluster_client() {
     let unreachable = agent(async |registration| client.guarded(registration).await).await;
     assert_eq!(
         unreachable.unwrap_err().code,
-        haltgate_wire::Code::DaemonUnavailable
+        haltgate_protocol::Code::DaemonUnavailable
     );
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use haltgate_wire::ValidationError;
+use haltgate_protocol::ValidationError;
 
 /// The top-level fields with the arguments and the result of a call, which are not checked here.
 /// Arguments that repeat a key get a denial, which the audit log records. A result is only hashed.

@@ -6,8 +6,8 @@
 use axum::Json;
 use axum::extract::Path;
 use futures::StreamExt as _;
-use haltgate_wire::proto::shackle::v1 as proto;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::{Code, RpcError};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout_at};

@@ -1,8 +1,8 @@
 //! Reports the balances that apply to the caller.
 
 use axum::Json;
-use haltgate_wire::ValidationError;
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::proto::shackle::v1 as proto;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 

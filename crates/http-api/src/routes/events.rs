@@ -9,8 +9,8 @@ use axum::Json;
 use axum::extract::Path;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use futures::{Stream, StreamExt as _};
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::shackle::v1 as proto;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

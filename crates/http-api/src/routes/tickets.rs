@@ -2,8 +2,8 @@
 
 use axum::Json;
 use base64ct::{Base64, Encoding as _};
-use haltgate_wire::ValidationError;
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::proto::shackle::v1 as proto;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

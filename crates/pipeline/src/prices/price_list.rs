@@ -6,9 +6,9 @@
 use haltgate_decision::NanoUsd;
 use haltgate_state_machine::row::price::{Prices, Quote, Tokens};
 use haltgate_state_machine::{GuardPath, PriceSource};
-use haltgate_wire::agent::report::PriceDetails;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1::ModelCall;
+use haltgate_conversions::agent::report::PriceDetails;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1::ModelCall;
 
 use super::PriceTable;
 

@@ -6,10 +6,9 @@
 //! whether the provider gives each call a unique ID.
 
 use haltgate_decision::Digest;
-use haltgate_decision::breaker::loops::fingerprint;
+use haltgate_decision::breaker::loops::{PREVIOUS_MARKERS_MAX, fingerprint};
 use haltgate_model_api::{Api, History, ResponseFilter, ToolCall};
-use haltgate_wire::agent::PREVIOUS_MARKERS_MAX;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1 as sp;
 
 use crate::cluster::bounded_map;
 use crate::http::inbound::Caller;

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use haltgate_decision::Timestamp;
 use haltgate_model_api::Family;
-use haltgate_wire::proto::shackle::v1::BalanceStatus;
+use haltgate_protocol::proto::shackle::v1::BalanceStatus;
 use hyper::body::{Frame, SizeHint};
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{HeaderMap, Response, StatusCode};

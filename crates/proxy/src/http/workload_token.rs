@@ -6,7 +6,7 @@
 use std::time::{Duration, SystemTime};
 
 use base64ct::{Base64UrlUnpadded, Encoding as _};
-use haltgate_wire::agent::proxy::{JWT_PREFIX, is_jwt};
+use haltgate_protocol::agent::proxy::{JWT_PREFIX, is_jwt};
 use hyper::StatusCode;
 use hyper::http::request::Parts;
 use serde::Deserialize;

@@ -1,6 +1,7 @@
 //! Overrides settings with environment variables of the form `HALTGATE_<SECTION>_<KEY>`.
 
-use haltgate_wire::guard_config::{self, file};
+use haltgate_conversions::guard_config;
+use haltgate_protocol::guard_config::file;
 use toml::{Table, Value};
 
 const PREFIX: &str = "HALTGATE_";

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use haltgate_decision::{OrganizationId, SessionId};
 use haltgate_state_machine::row::{Approval, Session};
 use haltgate_state_machine::{Event, query};
-use haltgate_wire::RpcError;
+use haltgate_protocol::RpcError;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;

@@ -16,14 +16,14 @@ use axum::http::{HeaderMap, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::any;
-use haltgate_cluster::{QuotaKey, QuotaPool};
+use haltgate_limits::{QuotaKey, QuotaPool};
 use haltgate_http_api::{Problem, RpcClient};
 use haltgate_state_machine::row::{Credential, Read as _, RevokedCredential, TokenAccess};
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError, ValidationError};
+use haltgate_decision::identity::Identity;
 
 use crate::http::state::{HttpState, NO_CALLER};
-use crate::identity::Identity;
 use crate::identity::bearer_credential::ServiceToken;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};

@@ -6,7 +6,7 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::row::user::User;
-use haltgate_wire::RpcError;
+use haltgate_protocol::RpcError;
 
 use crate::auth::revocation::CredentialError;
 use crate::http::state::{HttpState, NO_CALLER};

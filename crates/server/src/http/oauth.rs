@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::future::join_all;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::{Code, RpcError};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 

@@ -21,7 +21,7 @@ use axum::routing::get;
 use base64ct::{Base64UrlUnpadded, Encoding as _};
 use form_urlencoded::Serializer;
 use haltgate_decision::Digest;
-use haltgate_wire::RpcError;
+use haltgate_protocol::RpcError;
 use parking_lot::Mutex;
 
 use crate::http::sign_in::NewCredential;

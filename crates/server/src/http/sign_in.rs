@@ -5,20 +5,22 @@
 
 use std::time::Duration;
 
-use haltgate_cluster::{Permit, Priority, QuotaKey};
+use haltgate_cluster::Priority;
+use haltgate_limits::{Permit, QuotaKey};
 use haltgate_decision::{CredentialId, Digest};
 use haltgate_state_machine::command::{Principal, SignIn, SuspendUser};
 use haltgate_state_machine::reply::Issued;
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::row::user::{Subject, User, role_identity};
 use haltgate_state_machine::{Command, Reply};
-use haltgate_wire::RpcError;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::rpc::Rpc;
 use tokio::time::timeout;
+use haltgate_conversions::refusal_error;
+use haltgate_decision::identity::Identity;
 
 use crate::auth::rbac::{Target, permits};
 use crate::http::state::HttpState;
-use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::issuers::trusted_issuer::{Grant, IssuerTokens, TokenError, TrustedIssuer};
 
@@ -126,7 +128,7 @@ impl HttpState {
                 .await;
                 Ok((user, issued))
             }
-            Reply::Refused(refusal) => Err(refusal.into()),
+            Reply::Refused(refusal) => Err(refusal_error(refusal)),
             _ => Err(RpcError::internal(
                 "internal error: unexpected reply to a sign-in",
             )),

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use haltgate_decision::Digest;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::{Code, RpcError};
+use haltgate_decision::identity::Identity;
 
 use crate::http::state::HttpState;
-use crate::identity::Identity;
 use crate::identity::caller::{Caller, WorkloadToken};
 use crate::issuers::connections::FetchError;
 use crate::issuers::jwt::UnverifiedJwt;

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use haltgate_cluster::{Permit, QuotaPool};
-use haltgate_wire::RpcError;
+use haltgate_limits::{Permit, QuotaPool};
+use haltgate_protocol::RpcError;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::Notify;
@@ -264,7 +264,7 @@ mod tests {
 
     use super::*;
     use crate::identity::caller::PresentedCredential;
-    use crate::identity::{Identity, IdentityError, quota_key};
+    use haltgate_decision::identity::{Identity, IdentityError};
 
     fn caller(path: &str) -> Caller {
         let identity = Identity::from_uris("haltgate", [&*format!("spiffe://haltgate/{path}")].into_iter());
@@ -278,7 +278,7 @@ mod tests {
     fn open_from(table: &Arc<ConnectionTable>, host: u8) -> ConnectionSlot {
         let anonymous = Caller {
             identity: Err(IdentityError::Missing),
-            quota_key: quota_key::for_address([192, 0, 2, host].into()),
+            quota_key: haltgate_limits::QuotaKey::for_address([192, 0, 2, host].into()),
             ..caller("node/1")
         };
         table

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use haltgate_wire::rpc::NOT_LEADER_HEADER;
+use haltgate_protocol::rpc::NOT_LEADER_HEADER;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::codegen::http::{HeaderMap, HeaderValue};

@@ -15,8 +15,9 @@ use haltgate_state_machine::row::{
     Budget, BudgetTarget, Fault, IdempotencyRecord, Read as _, Requester, Rows,
 };
 use haltgate_state_machine::{Command, query};
-use haltgate_wire::RpcError;
-use haltgate_wire::admin::effective_guard::preview_response;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::admin::effective_guard::preview_response;
+use haltgate_conversions::refusal_error;
 
 use crate::auth::admission::RequestContext;
 use crate::state::cluster_access::ClusterAccess;
@@ -52,7 +53,7 @@ async fn tightens_guards(
 ) -> Result<bool, RpcError> {
     let preview = cluster
         .read(ctx, |view| query::preview_guards(view, puts))
-        .await??;
+        .await?.map_err(refusal_error)?;
     // Comparing hundreds of guard paths takes too long for a thread that serves other requests.
     let response = tokio::task::spawn_blocking(move || preview_response(&preview, 0));
     let changes = response.await.map_err(RpcError::internal)?.changes;

@@ -342,7 +342,7 @@ fn count(metrics: &Metrics, event: &Event) {
         } => {
             metrics.fallback_priced_total.inc_by(u64::from(*is_fallback));
             metrics.holds_settled_total.inc();
-            let dollars = haltgate_wire::money::to_dollars(*uncharged);
+            let dollars = haltgate_protocol::money::to_dollars(*uncharged);
             metrics.uncharged_usd_total.inc_by(dollars);
         }
         Event::HoldExpired => metrics.holds_expired_total.inc(),

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use haltgate_wire::rpc::{Rpc, UNANSWERED_CALLS_HEADER, UNANSWERED_CALLS_MAX};
+use haltgate_protocol::rpc::{Rpc, UNANSWERED_CALLS_HEADER, UNANSWERED_CALLS_MAX};
 use prometheus::IntCounter;
 use tonic::codegen::http::{HeaderMap, Request};
 
@@ -65,8 +65,8 @@ impl<'m> PendingCall<'m> {
     }
 
     /// Ends the call. `error` is the code with which it failed, if any.
-    pub fn finish(mut self, error: Option<haltgate_wire::Code>) {
-        let is_unanswered = error.is_some_and(haltgate_wire::Code::lowers_availability);
+    pub fn finish(mut self, error: Option<haltgate_protocol::Code>) {
+        let is_unanswered = error.is_some_and(haltgate_protocol::Code::lowers_availability);
         self.0.take_if(|_| !is_unanswered);
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_protocol::proto::shackle::v1 as proto;
 use opentelemetry::trace::{SpanKind, TraceContextExt as _, Tracer as _};
 use opentelemetry::{Context, KeyValue, global};
 use opentelemetry_otlp::{SpanExporter, WithExportConfig as _};

@@ -1,9 +1,9 @@
 //! Tests the signatures of single audit entries, which a node computes on request.
 
 use haltgate_audit::EntrySignature;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_client::AuditClient;
-use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_client::AuditClient;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
 
 use crate::fixture::TestNode;
 
@@ -27,7 +27,7 @@ async fn entries_are_signed_only_on_request() {
         streams.push(entries);
     }
     let keys = auditor.list_keys(audit::AuditListKeysRequest {}).await.unwrap();
-    let key = haltgate_wire::audit::key(&keys.into_inner().keys[0]).unwrap();
+    let key = haltgate_protocol::audit::key(&keys.into_inner().keys[0]).unwrap();
     assert!(!streams[2].is_empty());
     for (plain, signed) in streams[1].iter().zip(&streams[2]) {
         assert!(plain.signature.is_empty() && plain.key_id.is_empty());
@@ -36,7 +36,7 @@ async fn entries_are_signed_only_on_request() {
             key_id: signed.key_id.clone(),
             signature: signed.signature.as_slice().try_into().unwrap(),
         };
-        assert!(signature.verifies(&key, &haltgate_wire::audit::entry(plain).unwrap()));
+        assert!(signature.verifies(&key, &haltgate_protocol::audit::entry(plain).unwrap()));
         for (sign, expected) in [(false, plain), (true, signed)] {
             let request = audit::AuditGetEntryRequest {
                 sequence: plain.sequence,

@@ -2,9 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
-use haltgate_wire::admin::budget::{parse_filter, set_request};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::admin::budget::{parse_filter, set_request};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
 use serde_json::json;
 use tonic::transport::Channel;
 

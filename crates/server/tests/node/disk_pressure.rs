@@ -10,14 +10,14 @@
 use std::process::Command;
 
 use haltgate_server::{Config, Running};
-use haltgate_wire::guard_config;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::guard_config;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::{Code, RpcError};
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -218,7 +218,7 @@ async fn users_can_tighten_limits_after_their_share_is_used_up() {
             budget: "org/acme/own/budget/bot".to_owned(),
             settings: Some(admin::BudgetSettings {
                 amount: limit.to_string(),
-                filter: haltgate_wire::admin::budget::parse_filter(&["agent=bot-1"]).ok(),
+                filter: haltgate_protocol::admin::budget::parse_filter(&["agent=bot-1"]).ok(),
                 ..Default::default()
             }),
             justification: "j".repeat(1_000),

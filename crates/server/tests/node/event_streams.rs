@@ -6,10 +6,10 @@ use std::io;
 use std::time::Duration;
 
 use haltgate_client::{Call, Client, Registration, ToolOutput};
-use haltgate_wire::proto::haltgate::admin::v1::HaltsEngageRequest;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::ControlKind::{Abort, Halt, Ready, Resume};
+use haltgate_protocol::proto::haltgate::admin::v1::HaltsEngageRequest;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::ControlKind::{Abort, Halt, Ready, Resume};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};

@@ -5,13 +5,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
-use haltgate_wire::admin::budget::set_request;
-use haltgate_wire::guard_config;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
+use haltgate_protocol::admin::budget::set_request;
+use haltgate_protocol::guard_config;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_check_request::Subject;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
 use tonic::transport::Channel;
 
 use crate::fixture::TestNode;

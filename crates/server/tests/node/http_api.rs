@@ -7,13 +7,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
-use haltgate_wire::guard_config;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
-use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
+use haltgate_protocol::guard_config;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::sessions_client::SessionsClient;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tonic::transport::Channel;

@@ -8,9 +8,9 @@
 
 use haltgate_decision::Timestamp;
 use haltgate_pipeline::prices::PriceTable;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::cluster_client::ClusterClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 

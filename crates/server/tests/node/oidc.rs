@@ -23,12 +23,12 @@ use base64ct::{Base64, Base64UrlUnpadded, Encoding as _};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use haltgate_decision::Digest;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
-use haltgate_wire::proto::haltgate::admin::v1::issuers_client::IssuersClient;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_client::AuditClient;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
+use haltgate_protocol::proto::haltgate::admin::v1::issuers_client::IssuersClient;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_client::AuditClient;
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING as ES256, EcdsaKeyPair, KeyPair as _};
@@ -132,7 +132,7 @@ impl Provider {
             let set = admin::IssuersSetRequest {
                 request_id: format!("{name}-{user}"),
                 name: name.to_owned(),
-                issuer: Some(haltgate_wire::admin::issuer::from_toml(&text).unwrap()),
+                issuer: Some(haltgate_conversions::admin::issuer::from_toml(&text).unwrap()),
                 ..Default::default()
             };
             let channel = node.connect(&format!("cluster/admin/{user}")).await.unwrap();
@@ -553,7 +553,7 @@ async fn access_denied_details(node: &TestNode, actor: &str) -> Vec<String> {
             && entry.kind == "access_denied"
             && entry.operator_id == actor
         {
-            details.push(haltgate_wire::audit::detail(&entry).to_string());
+            details.push(haltgate_protocol::audit::detail(&entry).to_string());
         }
     }
     details

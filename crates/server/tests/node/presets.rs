@@ -6,7 +6,7 @@
     reason = "a panic in a helper fails the test"
 )]
 
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use serde_json::{Value, json};
 
 use crate::defaults::Agent;

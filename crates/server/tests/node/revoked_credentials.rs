@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use haltgate_audit::Detail;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
-use haltgate_wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_client::AuditClient;
-use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use haltgate_wire::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_client::AuditClient;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_protocol::proto::shackle::v1 as shackle;
 
 use crate::certificate_expiry_and_revocation::revoke;
 use crate::fixture::{TestNode, call};
@@ -35,7 +35,7 @@ async fn denials(node: &TestNode, identity: &str, is_complete: impl Fn(&[Detail]
             && entry.kind == "access_denied"
             && entry.operator_id == identity
         {
-            details.push(haltgate_wire::audit::detail(&entry));
+            details.push(haltgate_protocol::audit::detail(&entry));
         }
     }
     details

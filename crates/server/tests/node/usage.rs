@@ -2,9 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::usage_client::UsageClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::usage_client::UsageClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
 use tonic::Code;
 
 use crate::fixture::{TestNode, call};

@@ -16,8 +16,6 @@ use crate::row::call_history::CallHistory;
 /// The maximum number of conversations that a session tracks. It equals the number of calls that a
 /// session remembers.
 pub const CONVERSATIONS_MAX: u64 = 4_096;
-/// The maximum length of [`ConversationMarkers::previous`]. Each marker costs a read.
-pub const PREVIOUS_MARKERS_MAX: usize = 24;
 /// The maximum length of [`ConversationMarkers::next`]. Each marker costs a write.
 pub const CALL_MARKERS_MAX: usize = 8;
 /// The maximum number of markers of a conversation's latest turn. It covers several parallel calls.

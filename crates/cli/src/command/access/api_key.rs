@@ -1,13 +1,12 @@
 //! `haltgate access api-key`: manages the API keys of agents that have no client certificate.
 
 use haltgate_client::request_id;
-use haltgate_terminal::output;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::args::{ApiKey, IssueApiKey, Output, RemoteArgs};
-use crate::error::CliError;
 
 const COLUMNS: &str =
     "id label identity agents team user tags issued_by last_used_at expires_at shared_sessions";

@@ -7,14 +7,13 @@
 //! that it has reached that epoch.
 
 use haltgate_client::request_id;
-use haltgate_terminal::ExitStatus;
+use haltgate_terminal::{ExitStatus, CliError};
 use haltgate_terminal::output::{self, Style};
-use haltgate_wire::admin::halt_text::not_confirmed;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::admin::halt_text::not_confirmed;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
 use crate::args::{Identity, Output, ReinstateIdentity, RevokeIdentity};
-use crate::error::CliError;
 
 const COLUMNS: &str = "identity revoked_at revoked_by reason two_person reinstate_requested_by";
 

@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use haltgate_client::request_id;
-use haltgate_terminal::{ExitStatus, input_file, output};
-use haltgate_wire::admin::issuer;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{ExitStatus, input_file, output, CliError};
+use haltgate_conversions::admin::issuer;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
 use crate::args::{IssuerCommand, Output, RemoteArgs};
 use crate::command::context::program;
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 
 /// The limit for standard input, which is far above the size of the largest issuer.
 const INPUT_BYTES_MAX: u64 = 1 << 20;

@@ -1,12 +1,11 @@
 //! `haltgate access token`: manages the service tokens with which other systems call the admin API.
 
 use haltgate_client::request_id;
-use haltgate_terminal::output;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
 use crate::args::{IssueToken, Output, Token};
-use crate::error::CliError;
 
 const COLUMNS: &str = "id identity issued_by expires_at halts_only allow_api_keys";
 

@@ -4,13 +4,13 @@ use std::io::IsTerminal as _;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_terminal::output;
-use haltgate_wire::admin::answer::{Question, display_subject, remember_request};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{output, CliError};
+use haltgate_conversions::admin::answer::{Question, remember_request};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
+use haltgate_protocol::admin::display_subject;
 
 use crate::args::{Output, RememberAnswers};
-use crate::error::CliError;
 use crate::lookup;
 
 /// Remembers the offer of a request for the default time, and approves the request if it is pending.

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use futures::stream::{LocalBoxStream, try_unfold};
 use haltgate_client::remote::Remote;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::ApprovalsWatchResponse as Event;
-use haltgate_wire::proto::shackle::v1::ApprovalStatus;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::ApprovalsWatchResponse as Event;
+use haltgate_protocol::proto::shackle::v1::ApprovalStatus;
 use tonic::Streaming;
+use haltgate_terminal::CliError;
 
 use super::{fetch, is_open};
-use crate::error::CliError;
 
 /// The open requests, then one event without a request, and then each change.
 pub type Events<'a> = LocalBoxStream<'a, Result<Event, CliError>>;

@@ -10,10 +10,10 @@ use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_coding_agents::hook::{OpenPrompt, register_watcher};
 use haltgate_terminal::keys::Keys;
-use haltgate_terminal::output;
-use haltgate_wire::admin::approval::secret_pointers;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::ApprovalDecision;
+use haltgate_terminal::{output, CliError};
+use haltgate_conversions::admin::approval::secret_pointers;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::ApprovalDecision;
 use serde_json::{Value, json};
 
 use super::events::{Events, subscribe};
@@ -22,7 +22,6 @@ use super::{
     warn_about_masks, warn_about_open_prompt, with_params,
 };
 use crate::args::{Output, RemoteArgs};
-use crate::error::CliError;
 
 /// The fields of a question. The reason follows the parameters, so that they cannot push it off the
 /// screen.

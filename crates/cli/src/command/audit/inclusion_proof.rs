@@ -3,13 +3,12 @@
 
 use haltgate_audit_tools::inclusion_proof::{self, ProvenEntry};
 use haltgate_audit_tools::trust_anchors;
-use haltgate_terminal::output;
-use haltgate_wire::audit_export::EntryLine;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::audit_export::EntryLine;
 use serde_json::json;
 
 use crate::args::{Output, ProveEntry, VerifyProof};
 use crate::command::audit::{HEADER, columns, row};
-use crate::error::CliError;
 
 /// Builds the proof for one entry from an export of the audit log, and prints it.
 pub fn prove(args: &ProveEntry, output: Output) -> Result<(), CliError> {

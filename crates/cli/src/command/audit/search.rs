@@ -4,15 +4,14 @@ use std::collections::BTreeSet;
 
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{NanoUsd, Verdict};
-use haltgate_terminal::output;
-use haltgate_wire::audit_export::EntryLine;
-use haltgate_wire::pagination::PAGE_MAX;
-use haltgate_wire::proto::haltgate::audit::v1 as proto;
-use haltgate_wire::proto::shackle::v1 as shackle;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::audit_export::EntryLine;
+use haltgate_conversions::pagination::PAGE_MAX;
+use haltgate_protocol::proto::haltgate::audit::v1 as proto;
+use haltgate_protocol::proto::shackle::v1 as shackle;
 use serde_json::{Value, json};
 
 use crate::args::{Output, SearchAudit, VerdictFilter};
-use crate::error::CliError;
 use crate::lookup::{self, Among, SESSION_ID_PREFIX};
 use crate::results;
 
@@ -35,7 +34,7 @@ pub async fn run(args: SearchAudit, output: Output) -> Result<(), CliError> {
         request.page_size = remaining.min(PAGE_MAX);
         let mut page = remote.call(request.clone()).await?;
         for mut hit in std::mem::take(&mut page.hits) {
-            let entry = haltgate_wire::audit::entry(&hit.entry.take().unwrap_or_default());
+            let entry = haltgate_protocol::audit::entry(&hit.entry.take().unwrap_or_default());
             hits.push((entry.map_err(CliError::failure)?, hit));
             remaining = remaining.saturating_sub(1);
         }
@@ -51,9 +50,8 @@ pub async fn run(args: SearchAudit, output: Output) -> Result<(), CliError> {
         Output::Table => print_table(&hits),
     }
     if !last.next_page_token.is_empty() {
-        let end = if args.oldest { "oldest" } else { "newest" };
         output::note(&format!(
-            "only the {end} {} entries are shown; raise --limit or add a filter to see others",
+            "only the newest {} entries are shown; raise --limit or add a filter to see others",
             args.limit
         ));
     }
@@ -103,10 +101,9 @@ fn request(args: &SearchAudit) -> Result<proto::AuditSearchRequest, CliError> {
         kind: text(&args.kind),
         approval_id: text(&args.approval),
         attributes: args.attributes.clone(),
-        oldest_first: args.oldest,
         ..Default::default()
     };
-    haltgate_wire::audit_search::search(&request).map_err(|error| {
+    haltgate_conversions::audit_search::search(&request).map_err(|error| {
         let option = error
             .field
             .trim_end_matches("_id")

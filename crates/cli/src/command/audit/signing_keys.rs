@@ -9,10 +9,10 @@ use haltgate_audit::PublicKey;
 use haltgate_client::remote::Remote;
 use serde_json::json;
 use tokio::time::Instant;
+use haltgate_terminal::CliError;
+use haltgate_protocol::audit_export::KeyLine;
 
 use crate::args::{AuditKey, Output, RetireKey, RotateKey};
-use crate::error::CliError;
-use haltgate_wire::audit_export::KeyLine;
 
 /// How long to wait for a node to generate a new key. It checks once per second whether it needs
 /// one.

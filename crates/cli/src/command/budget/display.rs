@@ -2,8 +2,8 @@
 
 use haltgate_decision::NanoUsd;
 use haltgate_terminal::output::{self, one_line, outln};
-use haltgate_wire::admin::budget::{format_amount, format_filter, format_limit, unmatched_warning};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::admin::budget::{format_amount, format_filter, format_limit, unmatched_warning};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
 use crate::args::Output;

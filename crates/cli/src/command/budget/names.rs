@@ -4,12 +4,12 @@ use haltgate_client::remote::Remote;
 use haltgate_decision::{BudgetName, OrganizationId};
 use haltgate_state_machine::Owner;
 use haltgate_state_machine::row::BudgetId;
-use haltgate_wire::admin::budget::budget_id;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_conversions::admin::budget::budget_id;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use tonic::Code;
+use haltgate_terminal::CliError;
 
 use crate::args::{BudgetSelection, NamedBudget, RemoteArgs};
-use crate::error::CliError;
 use crate::lookup::{self, Among};
 
 /// The most budgets that an error suggests.

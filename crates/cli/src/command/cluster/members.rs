@@ -7,16 +7,16 @@
 
 use std::time::Duration;
 
+use haltgate_local_node::config_error;
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_server::Config;
-use haltgate_terminal::{ExitStatus, output};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{ExitStatus, output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::args::{Join, MemberAction, Members, Output};
-use crate::error::CliError;
 
 pub const COLUMNS: &str = "node role reachable matched_index grpc peer http raft_id";
 /// How often `join` checks the new node's progress.
@@ -115,7 +115,7 @@ fn row(member: &admin::Member, leader_id: u64) -> Value {
 /// Adds a running node with an empty data directory, and waits until it is a voter. The cluster
 /// continues the join even if this command is interrupted.
 pub async fn join(args: Join, output: Output) -> Result<(), CliError> {
-    let addresses = Config::load(&args.config)?.member();
+    let addresses = Config::load(&args.config).map_err(config_error)?.member();
     // The new node has no state yet, so it cannot verify a login.
     let endpoint = std::slice::from_ref(&addresses.client);
     let new_node = Remote::new(endpoint, &args.remote.credentials()?, args.remote.timeout)?;

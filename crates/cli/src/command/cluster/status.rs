@@ -9,11 +9,11 @@ mod blocked;
 mod organization;
 
 use haltgate_decision::hex;
-use haltgate_doctor::Problem;
-use haltgate_doctor::health::{degraded_reason, query_cluster, query_node};
-use haltgate_terminal::ExitStatus;
+use haltgate_health::Problem;
+use haltgate_health::status::{degraded_reason, query_cluster, query_node};
+use haltgate_terminal::{ExitStatus, CliError};
 use haltgate_terminal::output::{self, Style, outln};
-use haltgate_wire::proto::haltgate::admin::v1::ClusterStatusResponse;
+use haltgate_protocol::proto::haltgate::admin::v1::ClusterStatusResponse;
 use serde_json::{Value, json};
 
 use crate::args::{Output, Status};
@@ -22,7 +22,6 @@ use crate::command::guard::shadow;
 use crate::command::login::whoami;
 use crate::command::prices::{check_prices, warn_about_prices};
 use crate::connection::no_certificate;
-use crate::error::CliError;
 use crate::results;
 
 const KUBERNETES_HINT: &str = "with the Helm chart, do not run the commands above; read the controller's log, and \

@@ -9,13 +9,14 @@ use haltgate_audit::Signer;
 use haltgate_client::request_id;
 use haltgate_decision::{hex, unhex};
 use haltgate_state_machine::command::PutBundle;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use super::preview::{print_lint_warnings, print_preview};
 use super::{files, scopes, shadow};
 use crate::args::{self, Bundle, Output};
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 
 pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
     match command {
@@ -75,7 +76,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
                     )]
                 }
                 None => {
-                    haltgate_wire::admin::guard_bundle::guards(&read(guards)?).map_err(CliError::usage)?
+                    haltgate_conversions::admin::guard_bundle::guards(&read(guards)?).map_err(CliError::usage)?
                 }
             };
             let bundle = PutBundle::signed_data(&guards);
@@ -106,7 +107,7 @@ fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, CliError> {
 
 /// Loads the private key in a file. If the file does not exist, this creates it with a new key.
 fn signer(path: &Path) -> Result<Signer, CliError> {
-    let seed = haltgate_server::signing_seed(path).map_err(CliError::usage)?;
+    let seed = haltgate_archive::key_file::load_or_create(path).map_err(CliError::usage)?;
     Ok(Signer::from_seed(&seed))
 }
 

@@ -4,12 +4,13 @@
 
 use std::path::Path;
 
-use haltgate_terminal::{input_file, output};
-use haltgate_wire::guard_config::{file, presets};
-use haltgate_wire::proto::shackle::v1::GuardConfig;
+use haltgate_terminal::{input_file, output, CliError};
+use haltgate_protocol::guard_config::{file, presets};
+use haltgate_protocol::proto::shackle::v1::GuardConfig;
+use haltgate_conversions::guard_config::parse_and_validate;
 
 use crate::args::Preset;
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 
 /// Reads a guard file and validates it as a node would, so that an error can name the file.
 pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
@@ -19,7 +20,7 @@ pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
 /// Like [`read`], but also returns the text of the file.
 pub fn read_with_source(path: &Path) -> Result<(GuardConfig, String), CliError> {
     let text = input_file::read_text(path)?;
-    let config = file::parse_and_validate(&text).map_err(|error| {
+    let config = parse_and_validate(&text).map_err(|error| {
         file_error(path)(error).with_hint("docs/reference/guard-file.md describes the format")
     })?;
     warn_about_implicit_denials(&text);
@@ -54,7 +55,7 @@ pub fn read_as_limits(path: &Path) -> Result<serde_json::Value, CliError> {
         version: 0,
         ..read(path)?
     };
-    let limits = haltgate_wire::guard_config::limits(&config).map_err(|error| {
+    let limits = haltgate_conversions::guard_config::limits(&config).map_err(|error| {
         file_error(path)(error)
             .with_hint("docs/how-to/set-a-budget.md lists the settings that a run can have")
     })?;

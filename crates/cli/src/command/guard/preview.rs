@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_terminal::output;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
 use crate::args::Output;
-use crate::error::CliError;
 
 const MAX_WARNING_CHARS: usize = 140;
 /// More changes than this to one setting, such as the rules of a preset, share one warning.

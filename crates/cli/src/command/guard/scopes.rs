@@ -2,11 +2,11 @@
 
 use haltgate_state_machine::row::level::needs_ownership;
 use haltgate_state_machine::{GuardScope, Owner};
-use haltgate_wire::proto::haltgate::admin::v1::GuardsGetRequest;
+use haltgate_protocol::proto::haltgate::admin::v1::GuardsGetRequest;
 use tonic::Code;
+use haltgate_terminal::CliError;
 
 use crate::args::{OwnerArgs, RemoteArgs};
-use crate::error::CliError;
 
 /// Returns the full scope of the guard that a command writes.
 pub async fn to_write(scope: &str, owner: &OwnerArgs, remote: &RemoteArgs) -> Result<String, CliError> {

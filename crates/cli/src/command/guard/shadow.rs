@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use haltgate_client::remote::Remote;
 use haltgate_state_machine::{GuardScope, Owner, Scope};
 use haltgate_terminal::output::{self, Style};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::audit::v1::{AuditCountDenialsRequest, DenialCount};
-use haltgate_wire::proto::shackle::v1::GuardMode;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::audit::v1::{AuditCountDenialsRequest, DenialCount};
+use haltgate_protocol::proto::shackle::v1::GuardMode;
 use serde_json::json;
+use haltgate_terminal::CliError;
 
-use super::{fetch, preview, print_preview, put, scopes};
-use crate::args::{ChangeGuard, Output, Shadow};
+use super::{fetch, put, scopes};
+use crate::args::{Output, Shadow, SwitchShadow};
 use crate::command::audit::warn_if_index_is_behind;
 use crate::command::budget::overdraft;
-use crate::error::CliError;
 
 /// The most rows that a node returns.
 const REPORT_ROWS: u32 = 100;
@@ -32,7 +32,7 @@ pub async fn run(command: Shadow, output: Output) -> Result<(), CliError> {
 }
 
 /// Changes only the `mode` of a guard.
-async fn switch(change: ChangeGuard, is_on: bool, output: Output) -> Result<(), CliError> {
+async fn switch(change: SwitchShadow, is_on: bool, output: Output) -> Result<(), CliError> {
     let remote = change.remote.connect()?;
     let scope = scopes::to_write(&change.scope, &change.owner, &change.remote).await?;
     let stored = fetch(&remote, &scope).await?.unwrap_or_default();
@@ -43,13 +43,9 @@ async fn switch(change: ChangeGuard, is_on: bool, output: Output) -> Result<(), 
     if is_changed {
         config.mode = is_on.then_some(GuardMode::Shadow.into());
     }
-    if change.dry_run {
-        print_preview(&preview(&remote, &scope, Some(config)).await?, output);
-        return Ok(());
-    }
     let shadow_scopes = list(&remote).await.ok();
     if is_changed {
-        put(&remote, &scope, config, with_mode(&stored.source, is_on), &change).await?;
+        put(&remote, &scope, config, with_mode(&stored.source, is_on), change.reason, Vec::new()).await?;
     }
     let state = match (is_changed, is_on) {
         (true, true) => {

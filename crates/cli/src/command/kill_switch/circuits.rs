@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use haltgate_client::remote::Remote;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1::SessionState;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1::SessionState;
 use serde_json::{Value, json};
-
-use crate::error::CliError;
+use haltgate_terminal::CliError;
 
 /// Returns a row for each tripped run, each tripped session without a run, and each agent or guard
 /// that a deleted session has left latched.

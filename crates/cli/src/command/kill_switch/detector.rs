@@ -1,38 +1,17 @@
-//! `haltgate kill detector`: sends reports and check-ins, and manages check-in requirements.
+//! `haltgate kill detector`: manages check-in requirements, and shows a scope's integrity.
 
 use std::time::Duration;
 
-use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_terminal::{ExitStatus, output};
-use haltgate_wire::admin::detector::integrity_name;
-use haltgate_wire::admin::halt_text::describe_mode;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{output, CliError};
+use haltgate_conversions::admin::detector::integrity_name;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
-use crate::args::{Detector, Output, Requirement, Severity};
-use crate::error::CliError;
+use crate::args::{Detector, Output, Requirement};
 
 pub async fn run(command: Detector, output: Output) -> Result<(), CliError> {
     match command {
-        Detector::Report {
-            remote,
-            scope,
-            severity,
-            reason,
-        } => report(&remote.connect()?, &scope, severity, reason, output).await?,
-        Detector::CheckIn(remote) => {
-            let seconds = remote
-                .connect()?
-                .call(admin::DetectorsCheckInRequest {})
-                .await?
-                .period_seconds;
-            let message = match seconds {
-                0 => "this identity is not a detector that must check in".to_owned(),
-                _ => format!("checked in; the next check-in is due within {}", period(seconds)),
-            };
-            output.summary(json!({ "period_seconds": seconds }), message);
-        }
         Detector::Set { requirement, every } => require(requirement, Some(every), output).await?,
         Detector::Delete(requirement) => require(requirement, None, output).await?,
         Detector::List(remote) => {
@@ -52,39 +31,6 @@ pub async fn run(command: Detector, output: Output) -> Result<(), CliError> {
             output.summary(json!({ "integrity": integrity }), integrity);
         }
     }
-    Ok(())
-}
-
-async fn report(
-    remote: &Remote,
-    scope: &str,
-    severity: Severity,
-    reason: String,
-    output: Output,
-) -> Result<(), CliError> {
-    let severity = match severity {
-        Severity::Low => admin::Severity::Low,
-        Severity::Medium => admin::Severity::Medium,
-        Severity::High => admin::Severity::High,
-    };
-    let request = admin::DetectorsReportRequest {
-        request_id: request_id(),
-        scope: scope.to_owned(),
-        severity: severity.into(),
-        reason,
-    };
-    let response = remote.call(request).await?;
-    let engaged = response.engaged.unwrap_or_default();
-    if engaged.scope_not_found {
-        let message = format!("the report was recorded, but {scope} matches no session, budget or guard");
-        return Err(CliError::new(ExitStatus::ScopeNotFound, message).with_hint("check the spelling"));
-    }
-    let state = match engaged.halt.map(|halt| describe_mode(halt.mode())) {
-        Some([_, state, _]) => state,
-        None => "unchanged",
-    };
-    let value = json!({ "scope": scope, "state": state, "log_index": response.log_index });
-    output.summary(value, format!("the report was recorded, and {scope} is {state}"));
     Ok(())
 }
 

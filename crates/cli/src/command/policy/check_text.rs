@@ -7,11 +7,10 @@
 
 use haltgate_decision::Signals;
 use haltgate_decision::session_labels::Findings;
-use haltgate_pipeline::OfflineSession;
-use haltgate_pipeline::text_kind;
-use haltgate_terminal::{ExitStatus, input_file};
-use haltgate_wire::guard_config::presets;
-use haltgate_wire::proto::shackle::v1::{
+use haltgate_pipeline::{OfflineSession, text_kind};
+use haltgate_terminal::{ExitStatus, input_file, CliError};
+use haltgate_protocol::guard_config::presets;
+use haltgate_protocol::proto::shackle::v1::{
     GuardConfig, Inspect, PreExecRequest, PreExecResponse, ToolFact, Verdict,
 };
 use serde_json::json;
@@ -19,7 +18,6 @@ use serde_json::json;
 use crate::args::{Check, DirectoryArgs, Output, Preset};
 use crate::command::guard::files;
 use crate::command::policy::{explanation, verdict_result};
-use crate::error::CliError;
 
 /// The name of each inspector, and a description of what it reads.
 const KINDS: [(&str, &str); 5] = [
@@ -173,10 +171,9 @@ mod tests {
     use crate::args::{Cli, Command, help_page};
 
     /// The commands that a guarded agent may run.
-    const UNRESTRICTED: [&str; 16] = [
+    const UNRESTRICTED: [&str; 12] = [
         "audit verify",
         "audit verify-proof",
-        "bench",
         "check",
         "completions",
         "conformance run",
@@ -184,11 +181,8 @@ mod tests {
         "guard evaluate",
         "guard limits",
         "guard preset",
-        "guard simulate-breakers",
         "guard test",
-        "guard tools import",
         "man",
-        "openapi",
         "probe",
     ];
 

@@ -7,15 +7,15 @@ use std::path::Path;
 
 use haltgate_decision::NanoUsd;
 use haltgate_pipeline::OfflineSession;
-use haltgate_terminal::{input_file, output};
-use haltgate_wire::proto::shackle::v1::{GuardConfig, MachineFacts, PreExecRequest, Verdict};
+use haltgate_terminal::{input_file, output, CliError};
+use haltgate_protocol::proto::shackle::v1::{GuardConfig, MachineFacts, PreExecRequest, Verdict};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::args::Output;
 use crate::command::guard::{display_error, files};
 use crate::command::policy::{explanation, verdict_result};
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 use crate::results;
 
 /// The maximum size of the calls on standard input.
@@ -116,7 +116,7 @@ fn with_limits(guard: &GuardConfig, limits: Map<String, Value>) -> Result<GuardC
         let message = format!("`{key}` is set both in the guard file and in the limits");
         return Err(CliError::usage(message).with_hint("remove one of them"));
     }
-    haltgate_wire::guard_config::limits(&parse(Value::Object(limits.clone()))?).map_err(CliError::usage)?;
+    haltgate_conversions::guard_config::limits(&parse(Value::Object(limits.clone()))?).map_err(CliError::usage)?;
     output::add_fields(&mut combined, Value::Object(limits));
     parse(combined)
 }

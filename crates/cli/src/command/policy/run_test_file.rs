@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use haltgate_pipeline::OfflineSession;
-use haltgate_terminal::{input_file, output};
-use haltgate_wire::proto::shackle::v1::{GuardConfig, PreExecRequest};
+use haltgate_terminal::{input_file, output, CliError};
+use haltgate_protocol::proto::shackle::v1::{GuardConfig, PreExecRequest};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::args::Output;
 use crate::command::guard::files;
 use crate::connection::dollars_to_nanos;
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -82,7 +82,7 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> 
     let open = || OfflineSession::for_user(guard, organization, agent, &cases.team, &cases.user);
     for (number, case) in (1..).zip(cases.calls) {
         let label = format!("call {number} ({})", case.tool);
-        let invalid = |failure: haltgate_wire::RpcError| CliError::usage(format!("{label}: {failure}"));
+        let invalid = |failure: haltgate_protocol::RpcError| CliError::usage(format!("{label}: {failure}"));
         // A named session is taken out of the map for the call, and put back afterward.
         let existing = case.session.as_ref().and_then(|name| sessions.remove(name));
         let mut session = existing.map_or_else(open, Ok).map_err(invalid)?;
@@ -118,7 +118,7 @@ mod tests {
 
     use clap::ValueEnum as _;
 
-    use haltgate_wire::guard_config::file::parse_and_validate;
+    use haltgate_conversions::guard_config::parse_and_validate;
 
     use super::{Cases, failures, files};
     use crate::args::Preset;

@@ -1,13 +1,13 @@
 //! `haltgate guard simulate`: shows how a candidate guard would have decided recorded calls.
 
 use haltgate_terminal::output::{self, outln};
-use haltgate_wire::admin::policy_simulation::VERDICTS;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::admin::policy_simulation::VERDICTS;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
+use haltgate_terminal::CliError;
 
 use crate::args::{Output, SimulatePolicy};
 use crate::command::guard::{files, scopes};
-use crate::error::CliError;
 use crate::results;
 
 pub async fn run(args: SimulatePolicy, output: Output) -> Result<(), CliError> {

@@ -3,11 +3,11 @@
 use haltgate_client::request_id;
 use haltgate_decision::hex;
 use haltgate_terminal::output::{self, outln};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
+use haltgate_terminal::CliError;
 
 use crate::args::{Arguments, EraseArguments, Output, ShowArguments};
-use crate::error::CliError;
 use crate::lookup::{self, Among};
 
 pub async fn run(command: Arguments, output: Output) -> Result<(), CliError> {

@@ -2,12 +2,11 @@
 
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_terminal::output;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{output, CliError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
 use crate::args::{CallAction, Output, SessionArgs};
-use crate::error::CliError;
 use crate::lookup::{self, Among};
 
 pub async fn list_unreported(args: SessionArgs, output: Output) -> Result<(), CliError> {

@@ -8,15 +8,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_terminal::output;
-use haltgate_wire::admin::run::stops;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::rpc::Unary;
+use haltgate_terminal::{output, CliError};
+use haltgate_conversions::admin::run::stops;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::rpc::Unary;
 use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::args::{ClearRuns, ListRuns, Output};
-use crate::error::CliError;
 
 const COLUMNS: &str = "run session open stopped_by labels changed_at expires_at";
 /// The number of runs that are cleared concurrently, which lets the cluster batch the commands.

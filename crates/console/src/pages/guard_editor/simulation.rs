@@ -1,10 +1,10 @@
 //! Shows how the draft in the guard editor would have decided recorded calls.
 
-use haltgate_wire::admin::policy_simulation::VERDICTS;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1::GuardConfig;
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_protocol::admin::policy_simulation::VERDICTS;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1::GuardConfig;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{RpcError, ValidationError};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use axum::response::Response;
-use haltgate_wire::proto::haltgate::admin::v1::{UsageGetRequest, UsageRow};
+use haltgate_protocol::proto::haltgate::admin::v1::{UsageGetRequest, UsageRow};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

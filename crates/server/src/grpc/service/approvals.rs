@@ -14,12 +14,12 @@ use haltgate_state_machine::command::{ApprovalDecision, Decide, Principal, Revea
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::{Approval, ApprovalStatus, Erasure, Read as _};
 use haltgate_store::ParamsKind;
-use haltgate_wire::admin::answer;
-use haltgate_wire::admin::approval::{self, ApprovalParams};
-use haltgate_wire::pagination::organization_page;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{Code, RpcError};
+use haltgate_conversions::admin::answer;
+use haltgate_conversions::admin::approval::{self, ApprovalParams};
+use haltgate_conversions::pagination::organization_page;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError};
 use tonic::Status;
 
 use crate::auth::admission::RequestContext;
@@ -299,7 +299,7 @@ pub async fn watch(
     let subscription = Subscription::new(state, ctx);
     let principal = ctx.principal();
     let interest = subscription.listen_to_approvals(principal.organization.clone());
-    let page = haltgate_wire::pagination::Page {
+    let page = haltgate_conversions::pagination::Page {
         limit: MAX_INITIAL_APPROVALS,
         after: None,
     };

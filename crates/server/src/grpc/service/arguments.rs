@@ -8,11 +8,12 @@ use haltgate_pipeline::recording::redact_inputs;
 use haltgate_state_machine::command::{ApprovalDecision, Decide, ViewArguments, ViewedCalls};
 use haltgate_state_machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall, Stage};
 use haltgate_state_machine::row::{Erasure, Read as _, RecordArguments};
-use haltgate_state_machine::{GuardPath, Refusal, Scope};
-use haltgate_wire::RpcError;
-use haltgate_wire::admin::approval::marked_params;
-use haltgate_wire::admin::recorded_arguments;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
+use haltgate_state_machine::{GuardPath, Scope};
+use haltgate_protocol::RpcError;
+use haltgate_conversions::admin::recorded_arguments;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_conversions::session_not_found;
+use haltgate_protocol::agent::marked_params;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::scope_target;
@@ -90,7 +91,7 @@ pub async fn erase(
     let cluster = state.cluster.read(ctx, |view| view.cluster()).await?;
     let now = cluster.unwrap_or_default().now;
     let erasure = Erasure {
-        scope: erase.erasure_scope().ok_or(Refusal::SessionNotFound)?,
+        scope: erase.erasure_scope().ok_or_else(session_not_found)?,
         until: Timestamp::from_nanos(now.nanos().saturating_sub(erase.older_than.nanos())),
     };
     // A failed or slow database on this node must not prevent the erasure on the other nodes.
@@ -130,7 +131,7 @@ async fn session_organization(
     let not_found = match owner.or(found.calls.pop().map(|(call, _)| call.organization)) {
         Some(organization) if ctx.principal().may_access(&organization) => return Ok(organization),
         Some(_) => state.admission.deny_foreign_session(ctx, id),
-        None => RpcError::from(Refusal::SessionNotFound),
+        None => session_not_found(),
     };
     if found.unreachable.is_empty() {
         return Err(not_found);

@@ -15,12 +15,14 @@ use haltgate_audit::{Checkpoint, Entry, Frontier, Seal, canonical_encoding};
 use haltgate_cluster::AuditLogError;
 use haltgate_decision::OrganizationId;
 use haltgate_state_machine::row::Read as _;
-use haltgate_wire::audit::Range;
-use haltgate_wire::proto::haltgate::audit::v1 as proto;
-use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::audit::Range;
+use haltgate_protocol::proto::haltgate::audit::v1 as proto;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_protocol::{Code, RpcError};
 use tokio::sync::Mutex;
 use tonic::Status;
+use haltgate_conversions::refusal_error;
+use haltgate_state_machine::Refusal;
 
 pub use self::search::{count_denials, find_sessions, index_problem, query as query_index, search};
 use crate::auth::admission::RequestContext;
@@ -55,7 +57,7 @@ pub async fn stream(
     ctx: &RequestContext,
     message: proto::AuditStreamRequest,
 ) -> Result<ResponseStream<proto::AuditStreamResponse>, RpcError> {
-    let range = haltgate_wire::audit::range(&message)?;
+    let range = haltgate_protocol::audit::range(&message)?;
     // `head` is the sequence number of the newest entry. With a quorum, it includes every
     // acknowledged entry. Without one, it includes those on this node.
     let head = match state.cluster.read(ctx, |view| view.chain()).await {
@@ -118,7 +120,7 @@ pub async fn get_entry(
     Ok(proto::AuditGetEntryResponse {
         hash: canonical_encoding::hash(&entry).to_vec(),
         sealed,
-        entry: Some(haltgate_wire::audit::decoded_entry_message(
+        entry: Some(haltgate_protocol::audit::decoded_entry_message(
             &entry,
             signatures.get(&sequence),
         )),
@@ -136,7 +138,7 @@ pub async fn get_checkpoint(
         .cluster
         .read(ctx, |view| Ok((view.chain()?, view.keys()?)))
         .await?;
-    let chain = chain.ok_or(haltgate_state_machine::Refusal::NotInitialized)?;
+    let chain = chain.ok_or_else(|| refusal_error(Refusal::NotInitialized))?;
     // A size of 0 requests the current checkpoint. An earlier one is expensive to compute and
     // requires a cluster-wide role.
     let (tree, head) = match message.size {
@@ -158,7 +160,7 @@ pub async fn get_checkpoint(
     checkpoint.sign(&signer);
     let key_ids = checkpoint.verify(&key_ring).map_err(RpcError::internal)?;
     Ok(proto::AuditGetCheckpointResponse {
-        checkpoint: Some(haltgate_wire::audit::checkpoint_message(&checkpoint, key_ids)),
+        checkpoint: Some(haltgate_protocol::audit::checkpoint_message(&checkpoint, key_ids)),
     })
 }
 
@@ -244,7 +246,7 @@ pub async fn list_keys(
             .audit_log()
             .first_sequence()
             .map_err(RpcError::unavailable)?,
-        keys: keys.iter().map(haltgate_wire::audit::key_message).collect(),
+        keys: keys.iter().map(haltgate_protocol::audit::key_message).collect(),
         chain_id: cluster.map(|cluster| cluster.chain_id).unwrap_or_default(),
     })
 }
@@ -361,7 +363,7 @@ impl AuditStream {
         }
         for entry in entries {
             if is_visible(&entry, self.organization_filter.as_ref()) {
-                let message = haltgate_wire::audit::entry_message(&entry, signatures.get(&entry.sequence));
+                let message = haltgate_protocol::audit::entry_message(&entry, signatures.get(&entry.sequence));
                 self.send(Item::Entry(message)).await?;
             }
             self.next = entry.sequence.saturating_add(1);
@@ -387,7 +389,7 @@ impl AuditStream {
     async fn send_seals(&mut self, seals: &mut VecDeque<Seal>) -> Result<(), Status> {
         while let Some(seal) = seals.front().filter(|seal| seal.to < self.next) {
             self.sealed = seal.to;
-            self.send(Item::Seal(haltgate_wire::audit::seal_message(seal)))
+            self.send(Item::Seal(haltgate_protocol::audit::seal_message(seal)))
                 .await?;
             seals.pop_front();
         }

@@ -7,9 +7,11 @@ use haltgate_state_machine::row::channel::ChannelId;
 use haltgate_state_machine::row::refusal::{AccessError, NotFoundError};
 use haltgate_state_machine::row::{Read as _, StoredChannel};
 use haltgate_state_machine::{Refusal, query};
-use haltgate_wire::admin::channel;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::{RpcError, pagination};
+use haltgate_conversions::admin::channel;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::pagination;
+use haltgate_conversions::refusal_error;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::scope_target;
@@ -29,7 +31,7 @@ pub async fn set(
     {
         state.notifier.check(destination)?;
     }
-    let new = command.action.apply_to(&command.id, old.as_ref())?;
+    let new = command.action.apply_to(&command.id, old.as_ref()).map_err(refusal_error)?;
     let log_index = match message.dry_run {
         true => 0,
         false => state.propose(ctx, command).await?.log_index,
@@ -77,7 +79,7 @@ pub async fn test(
 ) -> Result<proto::ChannelsTestResponse, RpcError> {
     let id = channel::parse_id(&message.channel)?;
     let channel = read_as_owner(state, ctx, &id).await?;
-    let channel = channel.ok_or_else(|| Refusal::from(NotFoundError::Channel(id.to_string())))?;
+    let channel = channel.ok_or_else(|| refusal_error(NotFoundError::Channel(id.to_string()).into()))?;
     // Answer before the deadline, or the client would blame the cluster for a slow receiver.
     let timeout = ctx.time_left().mul_f32(0.8);
     let result = state.notifier.test(&channel, &ctx.principal(), timeout).await;

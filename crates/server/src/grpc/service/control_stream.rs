@@ -7,16 +7,17 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_cluster::Permit;
+use haltgate_limits::Permit;
 use haltgate_decision::SessionId;
 use haltgate_pipeline::control::SessionControlState;
-use haltgate_state_machine::Refusal;
 use haltgate_state_machine::row::{Fault, Read as _, Session};
 use haltgate_store::StateView;
-use haltgate_wire::agent::{WATCHED_SESSIONS_MAX, session_id};
-use haltgate_wire::proto::shackle::v1 as proto;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_protocol::agent::WATCHED_SESSIONS_MAX;
+use haltgate_conversions::agent::session_id;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::{Code, RpcError, ValidationError};
 use tonic::Status;
+use haltgate_conversions::session_not_found;
 
 use crate::auth::admission::RequestContext;
 use crate::grpc::service::{ResponseStream, Sender, send, spawn_stream};
@@ -195,7 +196,7 @@ impl ControlStream {
     }
 
     fn watch(&mut self, id: &SessionId, session: Option<Session>) -> Result<(), RpcError> {
-        let session = session.ok_or(Refusal::SessionNotFound)?;
+        let session = session.ok_or_else(session_not_found)?;
         self.state.admission.check_may_act_on(&self.ctx, id, &session)?;
         let watched = Watched {
             sent: SessionControlState::default(),

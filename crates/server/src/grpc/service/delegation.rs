@@ -7,10 +7,11 @@ use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::reply::{CommitPosition, Registered};
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::row::delegation::credential_id;
-use haltgate_state_machine::{Refusal, query};
+use haltgate_state_machine::query;
 use haltgate_store::StateView;
-use haltgate_wire::proto::shackle::v1 as proto;
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::{RpcError, ValidationError};
+use haltgate_conversions::session_not_found;
 
 use crate::auth::admission::RequestContext;
 use crate::identity::bearer_credential::ApiKey;
@@ -30,7 +31,7 @@ pub async fn delegate(
     state.emergency.check()?;
     state.admission.check_may_start(&ctx.caller)?;
     let by = ctx.principal_with_certificate_keys();
-    let mut command = haltgate_wire::agent::delegation::delegate(&message, by)?;
+    let mut command = haltgate_conversions::agent::delegation::delegate(&message, by)?;
     if let PresentedCredential::Certificate { not_after, .. } = &ctx.caller.credential {
         let since_epoch = DurationNs::from_secs(u64::try_from(*not_after).unwrap_or(0));
         command.expires_at_most = Some(Timestamp::ZERO.plus(since_epoch));
@@ -61,7 +62,7 @@ pub(super) async fn register_worker(
         .cluster
         .read(ctx, read)
         .await?
-        .ok_or(Refusal::SessionNotFound)?;
+        .ok_or_else(session_not_found)?;
     let session = &found.session;
     // This principal only supplies the defaults for omitted fields.
     let agent = Principal {
@@ -69,7 +70,7 @@ pub(super) async fn register_worker(
         attribution: session.attribution.clone(),
         ..Principal::agent(&session.organization, &session.agent)
     };
-    let (mut register, protocol) = haltgate_wire::agent::register(message, agent)?;
+    let (mut register, protocol) = haltgate_conversions::agent::register(message, agent)?;
     if !register.is_permitted()
         || register.resume.as_ref().is_some_and(|resumed| resumed != id)
         || register.guard.is_some() && register.guard != session.guard
@@ -108,7 +109,7 @@ pub(super) async fn register_worker(
             },
         }
     };
-    Ok(haltgate_wire::agent::register_response(
+    Ok(haltgate_conversions::agent::register_response(
         &register,
         &registered,
         protocol,

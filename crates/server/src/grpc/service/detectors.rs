@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use haltgate_state_machine::command::CheckIn;
 use haltgate_state_machine::row::{CheckInRequirement, Read as _};
-use haltgate_state_machine::{Refusal, Scope, query};
-use haltgate_wire::RpcError;
-use haltgate_wire::admin::detector;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::scope::parse_scope;
+use haltgate_state_machine::{Scope, query};
+use haltgate_protocol::RpcError;
+use haltgate_conversions::admin::detector;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_conversions::scope::parse_scope;
+use haltgate_conversions::session_not_found;
 
 use super::halts::confirm_engaged;
 use crate::auth::admission::RequestContext;
@@ -92,7 +93,7 @@ pub async fn get_integrity(
     if let Scope::Session(id) = &scope {
         let session = state.cluster.read(ctx, |view| view.session(id)).await?;
         if !session.is_some_and(|session| ctx.principal().may_access(&session.organization)) {
-            return Err(Refusal::SessionNotFound.into());
+            return Err(session_not_found());
         }
     }
     let mode = state

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use haltgate_state_machine::query;
-use haltgate_wire::RpcError;
-use haltgate_wire::admin::issuer;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::admin::issuer;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;

@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use haltgate_audit::Ticket;
-use haltgate_state_machine::Refusal;
 use haltgate_state_machine::row::Read as _;
-use haltgate_wire::RpcError;
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_conversions::session_not_found;
 
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;
@@ -24,7 +24,7 @@ pub async fn redeem(
 ) -> Result<proto::RedeemResponse, RpcError> {
     state.emergency.check()?;
     let ticket = verify_ticket(&state.cluster, ctx, &message.authorization).await?;
-    let redeem = haltgate_wire::agent::ticket::redeem(&message, &ticket, ctx.principal())?;
+    let redeem = haltgate_conversions::agent::ticket::redeem(&message, &ticket, ctx.principal())?;
     let reply = state.propose(ctx, redeem).await?;
     if reply.refused.is_none() {
         // A halt may have been engaged since the commit, so check again before allowing the call to
@@ -34,7 +34,7 @@ pub async fn redeem(
             return Err(pre_exec::halted_in_flight());
         }
     }
-    Ok(haltgate_wire::agent::ticket::redeem_response(&reply))
+    Ok(haltgate_conversions::agent::ticket::redeem_response(&reply))
 }
 
 /// Reports whether `Redeem` would succeed now, without consuming the ticket.
@@ -64,7 +64,7 @@ pub async fn verify_authorization(
             Ok(Some((session, rejection, cluster.halt_epoch)))
         })
         .await?;
-    let (session, rejection, halt_epoch) = found.ok_or(Refusal::SessionNotFound)?;
+    let (session, rejection, halt_epoch) = found.ok_or_else(session_not_found)?;
     if !session.accepts_redeemer(&ticket.session, &principal) {
         return Err(state.admission.deny_foreign_session(ctx, &ticket.session));
     }
@@ -89,11 +89,11 @@ async fn verify_ticket(
         Ok((view.keys()?.unwrap_or_default(), chain_id.unwrap_or_default()))
     };
     let (ring, chain_id) = access.read_local(keys)?;
-    if let Ok(ticket) = haltgate_wire::agent::ticket::ticket(bytes, &chain_id, &ring) {
+    if let Ok(ticket) = haltgate_conversions::agent::ticket::ticket(bytes, &chain_id, &ring) {
         return Ok(ticket);
     }
     // The ticket may have been signed by a new node, and this node may not have applied the
     // registration of that node's key yet.
     let (ring, chain_id) = access.read(ctx, keys).await?;
-    Ok(haltgate_wire::agent::ticket::ticket(bytes, &chain_id, &ring)?)
+    Ok(haltgate_conversions::agent::ticket::ticket(bytes, &chain_id, &ring)?)
 }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use haltgate_state_machine::query;
-use haltgate_wire::admin::service_token;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::{Code, RpcError, ValidationError};
+use haltgate_conversions::admin::service_token;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::{Code, RpcError, ValidationError};
+use haltgate_decision::identity::Identity;
 
 use crate::auth::admission::RequestContext;
-use crate::identity::Identity;
 use crate::identity::bearer_credential::ServiceToken;
 use crate::state::ServerState;
 
@@ -37,7 +37,7 @@ pub async fn issue(
         token_id: issued.id.as_str().to_owned(),
         token: token.expose(),
         identity,
-        expires_at_ns: haltgate_wire::agent::nanoseconds(issued.expires_at),
+        expires_at_ns: haltgate_protocol::agent::nanoseconds(issued.expires_at),
         log_index: issued.position.log_index,
     })
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use haltgate_decision::{ApprovalId, SessionId};
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::Read as _;
-use haltgate_wire::RpcError;
-use haltgate_wire::admin::approval;
-use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::admin::approval;
+use haltgate_protocol::proto::shackle::v1 as proto;
 use tonic::Status;
 
 use crate::auth::admission::RequestContext;
@@ -25,7 +25,7 @@ pub async fn wait_approval(
     let id = approval::approval_id(&message.approval_id)?;
     let session = match message.session_id.as_str() {
         "" => None,
-        id => Some(haltgate_wire::agent::session_id(id)?),
+        id => Some(haltgate_conversions::agent::session_id(id)?),
     };
     if let Some(session) = &session {
         state.check_session_owner(ctx, session).await?;

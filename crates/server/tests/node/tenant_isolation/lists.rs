@@ -3,19 +3,19 @@
 //! The test reads every list as the organization `globex`, creates resources in the organization
 //! `acme`, and reads the lists again. Neither the rows nor the page tokens may change.
 
-use haltgate_wire::admin::budget::set_request;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use haltgate_wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
-use haltgate_wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
-use haltgate_wire::proto::haltgate::audit::v1 as audit;
-use haltgate_wire::proto::haltgate::audit::v1::audit_client::AuditClient;
-use haltgate_wire::proto::shackle::v1 as shackle;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::admin::budget::set_request;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_protocol::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
+use haltgate_protocol::proto::haltgate::admin::v1::sessions_client::SessionsClient;
+use haltgate_protocol::proto::haltgate::audit::v1 as audit;
+use haltgate_protocol::proto::haltgate::audit::v1::audit_client::AuditClient;
+use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use super::populate_acme;
 use crate::fixture::{TestNode, call};

@@ -5,14 +5,14 @@
 
 use haltgate_client::remote::Remote;
 use haltgate_terminal::output::{self, Style, outln};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1::{ApprovalStatus, SessionStatus};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1::{ApprovalStatus, SessionStatus};
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use super::blocked;
 use crate::args::Output;
 use crate::command::guard::shadow;
-use crate::error::CliError;
 
 pub async fn run(remote: &Remote, organization: &str, user: &str, output: Output) -> Result<(), CliError> {
     let (blocks, sessions, approvals) = tokio::try_join!(

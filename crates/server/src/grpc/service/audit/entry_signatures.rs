@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use haltgate_audit::{Entry, EntrySignature, SealedRange, Signer};
-use haltgate_wire::{Code, RpcError};
+use haltgate_protocol::{Code, RpcError};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 

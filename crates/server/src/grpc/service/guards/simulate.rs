@@ -15,10 +15,11 @@ use haltgate_state_machine::query::{self, Page};
 use haltgate_state_machine::row::{Credential, Fault, Key, Read as _};
 use haltgate_state_machine::{Overlay, Owner, Refusal};
 use haltgate_store::{RECORDS_PER_BATCH, StateView};
-use haltgate_wire::RpcError;
-use haltgate_wire::admin::policy_simulation;
-use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::rpc::Rpc;
+use haltgate_protocol::RpcError;
+use haltgate_conversions::admin::policy_simulation;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_conversions::refusal_error;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::{self, Target};
@@ -47,7 +48,7 @@ pub async fn simulate(
     .await;
     let permit =
         permit.map_err(|_| RpcError::unavailable("the node is running another simulation; try again"))?;
-    let simulator = state.cluster.read(ctx, |view| simulator(view, &put)).await??;
+    let simulator = state.cluster.read(ctx, |view| simulator(view, &put)).await?.map_err(refusal_error)?;
     state
         .indexer
         .wait_for(state.node.progress().head_sequence, ctx.time_left() / 4)

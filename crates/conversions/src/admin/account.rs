@@ -1,0 +1,121 @@
+//! Conversion of the messages of the `Account` service.
+
+use haltgate_audit::detail::BalanceReading;
+use haltgate_audit::facts::DecisionInputs;
+use haltgate_decision::{CredentialId, Digest, DurationNs, Reason};
+use haltgate_state_machine::command::{IssuePersonalKey, Principal, RevokeCredential};
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::proto::haltgate::audit::v1::AuditSession;
+use haltgate_protocol::proto::shackle::v1::{AuditEntry, SessionState};
+use haltgate_protocol::validate::{ValidationError, visible_name};
+
+use super::{LABEL_BYTES_MAX, revoke_credential};
+use crate::request_fingerprint::Fingerprint;
+
+/// Parses an `Account.IssueKey` request. The last parameter is the stored form of the new key.
+pub fn issue_key(
+    message: &proto::AccountIssueKeyRequest,
+    caller: Principal,
+    (id, secret): (CredentialId, Digest),
+) -> Result<IssuePersonalKey, ValidationError> {
+    visible_name("label", &message.label, 0, LABEL_BYTES_MAX)?;
+    let request = Fingerprint::new("issue_personal_key")
+        .text(&message.label)
+        .number(u64::from(message.ttl_seconds))
+        .finish(&message.request_id)?;
+    Ok(IssuePersonalKey {
+        by: caller,
+        id,
+        secret,
+        valid_for: DurationNs::from_secs(u64::from(message.ttl_seconds)),
+        label: Some(message.label.clone()).filter(|label| !label.is_empty()),
+        request,
+    })
+}
+
+/// Parses an `Account.RevokeKey` request.
+pub fn revoke_key(
+    message: proto::AccountRevokeKeyRequest,
+    caller: Principal,
+) -> Result<RevokeCredential, ValidationError> {
+    let message = proto::CredentialsRevokeRequest {
+        request_id: message.request_id,
+        key_id: message.key_id,
+        reason: "revoked by its owner".to_owned(),
+    };
+    revoke_credential(&message, caller)
+}
+
+/// Describes a session with its summary from the search index and, if it is still stored, its state.
+pub fn run(summary: AuditSession, state: Option<SessionState>) -> proto::AccountRun {
+    let status = match state.filter(|_| !summary.ended) {
+        None => "ended".to_owned(),
+        Some(state) if !state.halted_by.is_empty() => {
+            format!("stopped by the kill switch for {}", state.halted_by)
+        }
+        Some(state) if state.circuit_tripped => {
+            format!("stopped by a circuit breaker ({})", state.circuit_trip_reason)
+        }
+        Some(state) if state.paused_by_operator => "paused by an operator".to_owned(),
+        Some(state) if state.open_approvals > 0 => "waiting for approval".to_owned(),
+        Some(_) => "active".to_owned(),
+    };
+    proto::AccountRun {
+        session_id: summary.session_id,
+        name: summary.name,
+        agent_id: summary.agent_id,
+        status,
+        last_activity_ns: summary.last_activity_ns,
+        calls: summary.allowed.saturating_add(summary.denied),
+        cost_nanos: summary.cost_nanos,
+    }
+}
+
+/// Describes the audit entries of DENY verdicts. Clients retry, so repeated ones are combined.
+pub fn denials(entries: Vec<AuditEntry>) -> Vec<proto::AccountDenial> {
+    let cause = |denial: &proto::AccountDenial| {
+        let budget = denial.balance.as_ref().map(|balance| balance.budget.clone());
+        (denial.tool.clone(), denial.reason.clone(), budget)
+    };
+    let mut denials = Vec::<proto::AccountDenial>::new();
+    for next in entries.into_iter().map(denial) {
+        match denials.last_mut() {
+            Some(last) if cause(last) == cause(&next) => last.count = last.count.saturating_add(1),
+            _ => denials.push(next),
+        }
+    }
+    denials
+}
+
+fn denial(entry: AuditEntry) -> proto::AccountDenial {
+    let decoded = haltgate_protocol::audit::entry(&entry).ok();
+    let inputs = decoded
+        .as_ref()
+        .and_then(DecisionInputs::from_entry)
+        .unwrap_or_default();
+    proto::AccountDenial {
+        time_ns: entry.timestamp_ns,
+        estimate_nanos: inputs.enforced.estimate.nanos(),
+        count: 1,
+        detail: Reason::parse(&entry.reason)
+            .map(|reason| reason.explanation().to_string())
+            .unwrap_or_default(),
+        balance: inputs.metadata.exceeded_budget.as_deref().map(recorded_balance),
+        session_id: entry.session_id,
+        tool: entry.tool_name,
+        reason: entry.reason,
+    }
+}
+
+/// Converts the state of a balance that an audit entry records.
+pub fn recorded_balance(reading: &BalanceReading) -> proto::Balance {
+    proto::Balance {
+        budget: reading.budget.clone(),
+        value: reading.value.clone(),
+        unit: reading.unit.clone(),
+        amount: reading.amount.clone(),
+        spent: reading.spent.clone(),
+        held: reading.held.clone(),
+        ..Default::default()
+    }
+}

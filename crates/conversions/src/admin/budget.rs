@@ -1,0 +1,368 @@
+//! Conversion of the requests and responses of the `Budgets` service.
+
+use haltgate_decision::{Attribute, BudgetName, DurationNs, OrganizationId, Pattern, Period};
+use haltgate_state_machine::budget::BalanceView;
+use haltgate_state_machine::command::{
+    BalanceSelector, BudgetAction, BudgetSettings, ChangeBudget, Principal,
+};
+use haltgate_state_machine::query::BalanceFilter;
+use haltgate_state_machine::row::budget::{Filter, Override, UNLIMITED, Unit};
+use haltgate_state_machine::row::usage::Label;
+use haltgate_state_machine::row::{BalanceKey, Budget, BudgetId, BudgetTarget};
+use haltgate_protocol::agent::nanoseconds;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::validate::{ValidationError, bounded, max_items, optional, reject, text_or_empty, visible_name};
+
+use crate::admin::{REASON_BYTES_MAX, time_zone};
+use crate::pagination::{self, Page};
+use crate::request_fingerprint::Fingerprint;
+
+/// The maximum length of a value, an amount or an argument's path.
+const TEXT_BYTES_MAX: usize = 128;
+/// The most items of a list. It bounds the size of a command, which the state machine validates.
+const ITEMS_MAX: usize = 32;
+
+/// Parses a `Budgets.Set` request.
+pub fn set(message: &proto::BudgetsSetRequest, caller: Principal) -> Result<ChangeBudget, ValidationError> {
+    let settings = message
+        .settings
+        .as_ref()
+        .ok_or_else(|| ValidationError::new("settings", "is required"))?;
+    let action = BudgetAction::Set(Box::new(parse_settings(settings)?));
+    command(
+        caller,
+        &message.budget,
+        action,
+        &message.justification,
+        &message.request_id,
+    )
+}
+
+/// Parses a `Budgets.Delete` request.
+pub fn delete(
+    message: &proto::BudgetsDeleteRequest,
+    caller: Principal,
+) -> Result<ChangeBudget, ValidationError> {
+    command(
+        caller,
+        &message.budget,
+        BudgetAction::Delete,
+        &message.justification,
+        &message.request_id,
+    )
+}
+
+/// Parses a `Budgets.Override` request.
+pub fn set_override(
+    message: &proto::BudgetsOverrideRequest,
+    caller: Principal,
+) -> Result<ChangeBudget, ValidationError> {
+    if message.remove && (!message.amount.is_empty() || message.ttl_seconds > 0) {
+        return reject("remove", "cannot be combined with `amount` or `ttl_seconds`");
+    }
+    let action = BudgetAction::Override {
+        balance: selector(&message.organization_id, &message.value)?,
+        amount: (!message.remove).then(|| amount(&message.amount)).transpose()?,
+        ttl: (message.ttl_seconds > 0).then(|| DurationNs::from_secs(message.ttl_seconds.into())),
+    };
+    command(
+        caller,
+        &message.budget,
+        action,
+        &message.justification,
+        &message.request_id,
+    )
+}
+
+/// Parses a `Budgets.Add` request.
+pub fn add(message: &proto::BudgetsAddRequest, caller: Principal) -> Result<ChangeBudget, ValidationError> {
+    let balance = selector(&message.organization_id, &message.value)?;
+    let action = BudgetAction::Add(balance, amount(&message.amount)?);
+    command(
+        caller,
+        &message.budget,
+        action,
+        &message.justification,
+        &message.request_id,
+    )
+}
+
+/// Parses a `Budgets.Adjust` request.
+pub fn adjust(
+    message: &proto::BudgetsAdjustRequest,
+    caller: Principal,
+) -> Result<ChangeBudget, ValidationError> {
+    super::justification(&message.justification)?;
+    let balance = selector(&message.organization_id, &message.value)?;
+    let action = BudgetAction::Adjust(balance, amount(&message.amount)?);
+    command(
+        caller,
+        &message.budget,
+        action,
+        &message.justification,
+        &message.request_id,
+    )
+}
+
+fn command(
+    by: Principal,
+    budget: &str,
+    action: BudgetAction,
+    justification: &str,
+    request_id: &str,
+) -> Result<ChangeBudget, ValidationError> {
+    bounded("justification", justification, 0, REASON_BYTES_MAX)?;
+    let fingerprint = Fingerprint::new("change_budget")
+        .text(budget)
+        .text(&action.to_string())
+        .text(justification);
+    Ok(ChangeBudget {
+        by,
+        target: target(budget)?,
+        action,
+        request: fingerprint.finish(request_id)?,
+        justification: justification.to_owned(),
+    })
+}
+
+/// Parses the field `budget` of a request.
+pub fn target(text: &str) -> Result<BudgetTarget, ValidationError> {
+    text.parse::<BudgetTarget>()
+        .map_err(|error| ValidationError::new("budget", error.to_string()))
+}
+
+/// Parses the field `budget` of a request that does not accept a scope.
+pub fn budget_id(text: &str) -> Result<BudgetId, ValidationError> {
+    match target(text)? {
+        BudgetTarget::Budget(id) => Ok(id),
+        BudgetTarget::Scope(_) => reject(
+            "budget",
+            "must be the ID of a budget, such as org/ORG/budget/NAME",
+        ),
+    }
+}
+
+fn organization(text: &str) -> Result<Option<OrganizationId>, ValidationError> {
+    optional("organization_id", text, OrganizationId::parse)
+}
+
+fn selector(organization_id: &str, value: &str) -> Result<BalanceSelector, ValidationError> {
+    visible_name("value", value, 0, TEXT_BYTES_MAX)?;
+    Ok(BalanceSelector {
+        organization: organization(organization_id)?,
+        value: Label::new(value),
+    })
+}
+
+/// Checks the form of an amount. Its range and precision depend on the stored budget's unit.
+fn amount(text: &str) -> Result<String, ValidationError> {
+    let mut parts = text.strip_prefix('-').unwrap_or(text).splitn(2, '.');
+    if text != "unlimited"
+        && !parts.all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()))
+    {
+        return reject(
+            "amount",
+            "must be a number without a currency sign, such as 2.50, or unlimited",
+        );
+    }
+    short_text("amount", text)
+}
+
+fn short_text(field: &'static str, text: &str) -> Result<String, ValidationError> {
+    bounded(field, text, 1, TEXT_BYTES_MAX).map(|()| text.to_owned())
+}
+
+/// Parses the settings that a message contains.
+pub fn parse_settings(message: &proto::BudgetSettings) -> Result<BudgetSettings, ValidationError> {
+    fn if_set<T>(
+        text: &str,
+        parse: impl FnOnce(&str) -> Result<T, ValidationError>,
+    ) -> Result<Option<T>, ValidationError> {
+        (!text.is_empty()).then(|| parse(text)).transpose()
+    }
+    let one_of = |field, names: &str| ValidationError::new(field, format!("must be one of: {names}"));
+    Ok(BudgetSettings {
+        amount: if_set(&message.amount, amount)?,
+        unit: if_set(&message.unit, |text| {
+            Unit::from_name(text).ok_or_else(|| one_of("unit", "usd, tokens, calls"))
+        })?,
+        argument: if_set(&message.argument, |text| short_text("argument", text))?,
+        period: if_set(&message.period, |text| {
+            Period::from_name(text).ok_or_else(|| one_of("period", "minute, hour, day, week, month, total"))
+        })?,
+        time_zone: if_set(&message.time_zone, time_zone::parse)?,
+        filter: message.filter.as_ref().map(filter).transpose()?,
+        each: if_set(&message.each, |text| attribute("each", text))?,
+        max_balances: Some(message.max_balances).filter(|max| *max > 0),
+        alerts: message.alerts.as_ref().map(alerts).transpose()?,
+        reserve_from: optional("reserve_from", &message.reserve_from, BudgetName::parse)?,
+    })
+}
+
+fn attribute(field: &'static str, text: &str) -> Result<Attribute, ValidationError> {
+    short_text(field, text)?
+        .parse::<Attribute>()
+        .map_err(|error| ValidationError::new(field, error.to_string()))
+}
+
+fn filter(message: &proto::BudgetFilter) -> Result<Filter, ValidationError> {
+    let count = message
+        .conditions
+        .iter()
+        .map(|condition| condition.values.len().max(1))
+        .sum();
+    max_items("where", count, ITEMS_MAX)?;
+    let mut filter = Filter::new();
+    for proto::BudgetCondition {
+        attribute: name,
+        values,
+    } in &message.conditions
+    {
+        let attribute = attribute("where", name)?;
+        let patterns = values
+            .iter()
+            .map(|text| Pattern::parse(text))
+            .collect::<Result<_, _>>();
+        let patterns = patterns.map_err(|error| ValidationError::new("where", format!("{name}: {error}")))?;
+        if filter.insert(attribute, patterns).is_some() {
+            return reject(
+                "where",
+                format!("names {name} twice; list its values together, as in {name}=a,b"),
+            );
+        }
+    }
+    Ok(filter)
+}
+
+fn alerts(message: &proto::BudgetAlerts) -> Result<Vec<u8>, ValidationError> {
+    max_items("alerts", message.percentages.len(), ITEMS_MAX)?;
+    // A value that overflows becomes 255, which the state machine rejects.
+    let mut alerts = Vec::from_iter(
+        message
+            .percentages
+            .iter()
+            .map(|percent| u8::try_from(*percent).unwrap_or(u8::MAX)),
+    );
+    alerts.sort_unstable();
+    Ok(alerts)
+}
+
+/// Parses a `Budgets.List` request.
+pub fn list(
+    message: &proto::BudgetsListRequest,
+) -> Result<(Option<OrganizationId>, Page<BudgetId>), ValidationError> {
+    let page = pagination::parse(message.page_size, &message.page_token, |token| {
+        budget_id(token).ok()
+    })?;
+    Ok((organization(&message.organization_id)?, page))
+}
+
+/// Parses the fields that select balances or overrides.
+pub fn balance_filter(
+    organization_id: &str,
+    search: &str,
+    page_size: u32,
+    page_token: &str,
+) -> Result<BalanceFilter, ValidationError> {
+    bounded("search", search, 0, TEXT_BYTES_MAX)?;
+    let cursor = |token: &str| {
+        token
+            .split_once('/')
+            .map(|(organization, value)| (Label::new(organization), Label::new(value)))
+    };
+    Ok(BalanceFilter {
+        organization: organization(organization_id)?,
+        search: search.to_owned(),
+        page: pagination::parse(page_size, page_token, cursor)?,
+    })
+}
+
+/// Formats the page token that [`balance_filter`] accepts.
+pub fn page_token(next: Option<(Label, Label)>) -> String {
+    text_or_empty(next.map(|(organization, value)| format!("{}/{}", organization.as_str(), value.as_str())))
+}
+
+/// Converts a budget to a message. `only_balance` is the balance of a budget without `each`.
+pub fn message(budget: &Budget, only_balance: Option<&BalanceView>) -> proto::Budget {
+    proto::Budget {
+        id: budget.id.to_string(),
+        name: budget.id.name.to_string(),
+        organization_id: text_or_empty(budget.id.organization.as_ref()),
+        owner: budget.id.owner.to_string(),
+        settings: Some(settings(budget)),
+        created_at_ns: nanoseconds(budget.created_at),
+        has_matched: budget.has_matched,
+        balance: only_balance.map(balance),
+    }
+}
+
+/// Converts all settings of a budget to a message.
+pub fn settings(budget: &Budget) -> proto::BudgetSettings {
+    let conditions = budget
+        .filter
+        .iter()
+        .map(|(attribute, patterns)| proto::BudgetCondition {
+            attribute: attribute.to_string(),
+            values: patterns.iter().map(ToString::to_string).collect(),
+        });
+    proto::BudgetSettings {
+        amount: budget.unit.format(budget.amount),
+        unit: budget.unit.to_string(),
+        argument: text_or_empty(budget.argument.as_ref()),
+        period: budget.period.to_string(),
+        time_zone: budget
+            .time_zone
+            .as_ref()
+            .map_or("UTC", |zone| &zone.name)
+            .to_owned(),
+        filter: Some(proto::BudgetFilter {
+            conditions: conditions.collect(),
+        }),
+        each: text_or_empty(budget.each.as_ref()),
+        max_balances: budget.max_balances,
+        alerts: Some(proto::BudgetAlerts {
+            percentages: budget.alerts.iter().copied().map(u32::from).collect(),
+        }),
+        reserve_from: text_or_empty(budget.reserve_from.as_ref()),
+    }
+}
+
+/// Converts a balance to a message.
+pub fn balance(view: &BalanceView) -> proto::Balance {
+    let (unit, row) = (view.unit(), &view.row);
+    // A sum that has saturated must not read as `unlimited`.
+    let sum = |amount: i64| unit.format(amount.min(UNLIMITED - 1));
+    proto::Balance {
+        budget: view.target().to_string(),
+        organization_id: view.organization().to_owned(),
+        value: view.value().to_owned(),
+        unit: unit.to_string(),
+        amount: unit.format(row.amount),
+        spent: sum(row.spent),
+        held: sum(row.held),
+        reserved: sum(view.reserved),
+        available: unit.format(if row.amount == UNLIMITED {
+            UNLIMITED
+        } else {
+            view.available()
+        }),
+        estimated: sum(row.estimated),
+        resets_at_ns: view.resets_at().map_or(0, nanoseconds),
+        active_override: view
+            .key()
+            .zip(view.active_override.as_ref())
+            .map(|(key, active)| override_message(unit, key, active)),
+        exhausted: view.exhaustion().is_some() || view.is_enforced() && view.unspent() <= 0,
+        observed: row.is_observed,
+    }
+}
+
+/// Converts an override to a message.
+pub fn override_message(unit: Unit, key: &BalanceKey, row: &Override) -> proto::BudgetOverride {
+    proto::BudgetOverride {
+        organization_id: key.organization.as_str().to_owned(),
+        value: key.value.as_str().to_owned(),
+        amount: unit.format(row.amount),
+        expires_at_ns: row.expires_at.map_or(0, nanoseconds),
+    }
+}
