@@ -16,7 +16,7 @@ mod clock_skew;
 mod crash_recovery;
 mod data_directory_ownership;
 mod disk_full;
-mod doctor_command;
+mod status_check;
 mod emergency_stop;
 mod failover;
 mod fsync;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use haltgate_audit::{Entry, Seal};
-use haltgate_store::{EntryRange, ObjectStorage, Segment};
+use haltgate_archive::{EntryRange, ObjectStorage, Segment};
 
 use crate::error::ToolError;
 
@@ -18,6 +18,7 @@ pub enum Record {
 ///
 /// The reader fails if a segment is missing or damaged, or if overlapping segments differ. The
 /// caller must verify the signatures and the links between segments.
+#[derive(Debug)]
 pub struct ArchiveReader {
     storage: ObjectStorage,
     chain_id: String,

@@ -1,11 +1,11 @@
 //! The programs that work on audit logs outside a node: export, verification, compliance reports,
-//! witnesses, inclusion proofs and backups.
+//! witnesses and inclusion proofs. They read the log from a cluster, a file, an archive or a backup.
 //!
 //! The hashes, signatures and proofs themselves belong in `audit`, the format of segments in
-//! `store`, restoring a data directory in `server`, and command-line arguments in `cli`.
+//! `archive`, and command-line arguments and the creation of backups in `cli`.
 
-mod archive;
-pub mod backup;
+pub mod archive;
+pub mod backup_catalog;
 pub mod checkpoint;
 mod error;
 mod evidence;
@@ -13,7 +13,7 @@ pub mod explain;
 mod export;
 pub mod inclusion_proof;
 pub mod report;
-mod stream;
+pub mod stream;
 pub mod trust_anchors;
 pub mod verify;
 pub mod witness;

@@ -11,7 +11,7 @@ mod live;
 use std::path::PathBuf;
 
 use haltgate_client::remote::Remote;
-use haltgate_store::Location;
+use haltgate_archive::Location;
 use haltgate_terminal::output;
 use serde::{Deserialize, Serialize};
 

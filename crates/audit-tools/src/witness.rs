@@ -24,7 +24,7 @@ use haltgate_audit::transparency::witness::{Witness, WitnessError};
 use haltgate_audit::{Checkpoint, Signer, WitnessKey};
 use haltgate_decision::Digest;
 use haltgate_http_client::HttpClient;
-use haltgate_local_node::files::AtomicFile;
+use haltgate_connection::files::AtomicFile;
 use haltgate_terminal::{file_error, input_file, output};
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
@@ -126,7 +126,7 @@ pub async fn serve(options: Options, on_ready: impl FnOnce(&str, &str)) -> Resul
         .route(&latest_checkpoint_path(&options.chain), get(show))
         .layer(DefaultBodyLimit::max(NOTE_BYTES_MAX))
         .with_state(Arc::new(Mutex::new(server)));
-    let listener = haltgate_server::LimitedListener::new(listener);
+    let listener = haltgate_limits::LimitedListener::new(listener);
     axum::serve(listener, routes).await.map_err(listen_error)
 }
 
@@ -175,7 +175,7 @@ impl WitnessServer {
             AtomicFile::write(&latest, NO_CHECKPOINT.as_bytes()).map_err(file_error(&latest))?;
         }
         let seed =
-            haltgate_server::signing_seed(&secret).map_err(|error| ToolError::WitnessSeed(error.into()))?;
+            haltgate_archive::key_file::load_or_create(&secret)?;
         dir.sync_all().map_err(file_error(&options.dir))?;
         let signer = Signer::from_seed(&seed);
         let witness = Witness {

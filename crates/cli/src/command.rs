@@ -28,9 +28,10 @@ mod usage;
 
 use haltgate_terminal::output::outln;
 use tokio::signal::unix::{SignalKind, signal};
+use haltgate_terminal::CliError;
 
 use crate::args::{BudgetCommand, Cli, Command, Conformance, GuardCommand, Status, StatusCommand, help_page};
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 
 /// Runs the command that the user selected.
 pub async fn run(cli: Cli) -> Result<(), CliError> {
@@ -72,17 +73,12 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Status(Status {
             command: Some(StatusCommand::Check(args)),
             ..
-        }) => Box::pin(cluster::doctor::run(args, output)).await,
+        }) => Box::pin(cluster::status_check::run(args, output)).await,
         Command::Status(args) => Box::pin(cluster::status::run(args, output)).await,
         Command::Probe(args) => cluster::server::probe(args).await,
         Command::Kubernetes(command) => Box::pin(kubernetes::run(command)).await,
         Command::PrivateNode(args) => Box::pin(local::private_node::run(args)).await,
-        Command::Bench(args) => until_signal(Box::pin(development::bench::run(args, output))).await,
         Command::Conformance(Conformance::Run { file }) => development::conformance::run(&file),
-        Command::Openapi => {
-            outln!("{:#}", haltgate_http_api::openapi_document());
-            Ok(())
-        }
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut help_page::command(), "haltgate", &mut script);

@@ -19,15 +19,13 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches as _};
 use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
-use haltgate_local_node::NodeError;
-use haltgate_local_node::agent_connection::{enclosing_run, variable};
+use haltgate_connection::agent_connection::{enclosing_run, variable};
 use haltgate_local_node::dev_node::{RunningDevNode, client_credentials};
-use haltgate_local_node::local_node::{self, LocalNode};
-use haltgate_terminal::output;
+use haltgate_connection::local_node::{self, LocalNode};
+use haltgate_terminal::{output, CliError};
 
 use crate::args::{Cli, Command, DEV_DIR, StatusCommand, help_page};
 use crate::command::context;
-use crate::error::CliError;
 
 /// The commands whose success on the wrong node would suggest that a real cluster is protected.
 const NEEDS_CONFIRMATION: [&str; 5] = [
@@ -273,5 +271,5 @@ fn exec_on(
             (APPROVER_KEY_VARIABLE, approver.key),
         ]);
     }
-    NodeError::Exec(command.args(arguments).exec()).into()
+    CliError::failure(command.args(arguments).exec()).context("cannot run the command")
 }

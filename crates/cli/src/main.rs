@@ -5,8 +5,8 @@
 //! [`CliError`], which determines the exit status.
 //!
 //! Arguments, requests and output belong here. A program that the binary runs belongs in its own
-//! crate, such as `server`, `coding-agents` or `local-node`, which takes plain options and returns
-//! typed errors.
+//! crate, such as `server`, `coding-agents` or `run`. Backups and the start of a Kubernetes node
+//! are here, because they join the server with a crate that must not depend on it.
 
 mod args;
 mod command;
@@ -22,10 +22,9 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ErrorKind};
 use haltgate_coding_agents::BLOCK_STATUS;
-use haltgate_terminal::output;
+use haltgate_terminal::{output, CliError};
 
 use crate::args::Command;
-use crate::error::CliError;
 
 /// Optimized builds use jemalloc, because a node makes thousands of small allocations per verdict on
 /// many threads, and the system allocator does not return that memory to the operating system.

@@ -11,7 +11,7 @@ use clap::error::{ContextKind, ErrorKind};
 use crate::args::help_page;
 
 /// Names that users guess, and what to use instead.
-const COMMANDS: [(&[&str], &str); 15] = [
+const COMMANDS: [(&[&str], &str); 14] = [
     (&["stop", "halt", "panic"], "kill engage global --reason TEXT"),
     (&["reset", "unpause", "continue"], "resume"),
     (&["local"], "--context local COMMAND"),
@@ -19,7 +19,6 @@ const COMMANDS: [(&[&str], &str); 15] = [
     (&["doctor"], "status check"),
     (&["health"], "status"),
     (&["policy", "rules"], "guard"),
-    (&["breakers"], "guard simulate-breakers"),
     (&["config", "export-config"], "apply --export"),
     (
         &[

@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use haltgate_audit::{Entry, Seal};
-use haltgate_store::{
-    EntryRange, History, ObjectStorage, ObjectStorageError, Segment, StateReader, StoreError, StoredSegment,
-};
+use haltgate_store::{History, StateReader, StoreError};
+use haltgate_archive::{EntryRange, ObjectStorage, ObjectStorageError, Segment, StoredSegment};
 use parking_lot::Mutex;
 
 /// The number of decoded segments that all readers share. Each takes about 10 MB.
@@ -184,6 +183,7 @@ impl AuditLog {
         segment: Segment,
     ) -> Result<(), ObjectStorageError> {
         let stored = archive.put_segment(segment).await?;
+        haltgate_store::fail_point!(SegmentUploaded);
         if let Some(listing) = &self.listing {
             listing.lock().insert(stored);
         }

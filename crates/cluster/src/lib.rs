@@ -16,7 +16,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `status`, `error`, `quota` | Plain value types, errors and fair sharing of resources |
+//! | `status`, `error` | Plain value types and errors |
 //! | `supervisor` | Runs background tasks and stops the node if one panics |
 //! | `transport` | Connections and outgoing requests to other nodes |
 //! | `raft_config`, `replica` | The Raft instance, its status, its health and the current leader |
@@ -53,7 +53,6 @@ mod peer_auth;
 mod peer_service;
 mod pending_call_params;
 mod proposal;
-mod quota;
 mod raft_config;
 mod recorded_arguments;
 mod replica;
@@ -67,7 +66,7 @@ mod watch_relay;
 
 pub use audit_log::{AuditLog, AuditLogError};
 pub use audit_signing_key::SigningKey;
-pub use drill_probe::{NodeProbe, PROBE_ORGANIZATION, ProbeError};
+pub use drill_probe::{NodeProbe, ProbeError};
 pub use error::{MemberError, OutOfService, Rejection, StartError, Unavailable};
 pub use health::disk_space::DiskSpaceError;
 pub use membership::bootstrap::{BootstrapConfig, RejoinOutcome};
@@ -77,7 +76,6 @@ pub use peer_auth::PeerIdentity;
 pub use peer_service::PeerService;
 pub use pending_call_params::ParamsReplicator;
 pub use proposal::batcher::Priority;
-pub use quota::{Permit, QuotaKey, QuotaPool};
 pub use raft_config::Options;
 pub use recorded_arguments::{ArgumentRecorder, FoundCalls, NewRecord};
 pub use replica::health::NodeHealth;

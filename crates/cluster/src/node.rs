@@ -8,6 +8,7 @@ use haltgate_decision::{DurationNs, SessionId, Timestamp};
 use haltgate_state_machine::{Command, Reply};
 use haltgate_store::{DiskSpace, Member, Progress, StateReader, StateView};
 use tokio::sync::watch;
+use haltgate_limits::QuotaPool;
 
 use crate::audit_log::AuditLog;
 use crate::audit_signing_key::SigningKey;
@@ -23,7 +24,6 @@ use crate::peer_auth::PeerAuthorizer;
 use crate::pending_call_params::ParamsReplicator;
 use crate::proposal::batcher::Priority;
 use crate::proposal::submit::Submitter;
-use crate::quota::QuotaPool;
 use crate::recorded_arguments::ArgumentRecorder;
 use crate::replica::Replica;
 use crate::replica::health::NodeHealth;

@@ -8,7 +8,7 @@ mod opencode;
 
 use std::fmt;
 
-use haltgate_local_node::agent_connection::variable;
+use haltgate_connection::agent_connection::variable;
 
 use crate::agent::AgentRef;
 

@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use haltgate_local_node::agent_connection::variable;
+use haltgate_connection::agent_connection::variable;
 use haltgate_model_api::{Family, Provider};
 use haltgate_proxy::{Proxy, Upstream};
 use haltgate_terminal::output;
@@ -55,6 +55,7 @@ pub struct Route {
 pub struct BaseUrlVariable(pub &'static str, pub Route);
 
 impl Upstreams {
+    /// Creates an empty list.
     pub const fn new(intercepts: bool) -> Self {
         Self {
             list: Vec::new(),
@@ -124,6 +125,7 @@ impl Upstreams {
         self.intercepts && haltgate_proxy::is_intercepted(url)
     }
 
+    /// Returns the upstreams for the proxy's configuration.
     pub fn into_list(self) -> Vec<Upstream> {
         self.list
     }
@@ -137,12 +139,14 @@ fn provider_behind_outer_run(url: &str) -> Option<&'static Provider> {
 }
 
 impl Route {
+    /// Returns the base URL at the running proxy.
     pub fn url(&self, proxy: &Proxy) -> String {
         proxy.base_url(&self.upstream) + self.suffix
     }
 }
 
 impl BaseUrlVariable {
+    /// Returns the variable's name and value.
     pub fn resolve(&self, proxy: &Proxy) -> (&'static str, String) {
         (self.0, self.1.url(proxy))
     }
@@ -168,7 +172,7 @@ pub fn redirects(upstreams: &mut Upstreams, dir: &Path) -> Vec<BaseUrlVariable> 
     redirects
 }
 
-/// Warns about each variable of [`OTHER_PROVIDER_PREFIXES`] whose URL bypasses the proxy.
+/// Warns about each variable of `OTHER_PROVIDER_PREFIXES` whose URL bypasses the proxy.
 pub fn warn_about_unmetered_variables(upstreams: &Upstreams, dir: &Path) {
     for prefix in OTHER_PROVIDER_PREFIXES.split_whitespace() {
         for name in [format!("{prefix}_BASE_URL"), format!("{prefix}_API_BASE")] {

@@ -7,8 +7,8 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use haltgate_local_node::agent_connection::{ConnectionError, agent_key};
-use haltgate_local_node::files::{ancestors, command_line};
+use haltgate_connection::agent_connection::{ConnectionError, agent_key};
+use haltgate_connection::files::{ancestors, command_line};
 use haltgate_proxy::hook_suffix;
 
 use crate::agent::AgentRef;

@@ -10,7 +10,7 @@
 
 use std::path::Path;
 
-use haltgate_local_node::agent_connection::EnclosingRun;
+use haltgate_connection::agent_connection::EnclosingRun;
 
 use crate::agent::{AgentRef, ENV_PROGRAM, McpNames};
 use crate::agents;
@@ -97,7 +97,7 @@ fn strip_server<'a>(agent: AgentRef, server: &str, tool: &'a str) -> Option<&'a 
 pub struct ProxyCommand<'a> {
     program: &'a str,
     name: &'a str,
-    /// The program and the arguments of the server. This is empty for a remote server.
+    /// The program and the arguments of the server.
     pub server: &'a [&'a str],
 }
 

@@ -13,8 +13,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use haltgate_local_node::NodeError;
-use haltgate_local_node::agent_connection::variable;
+use haltgate_connection::NodeError;
+use haltgate_connection::agent_connection::variable;
 use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 use serde_json::Value;
 

@@ -4,18 +4,13 @@
 //! template. A StatefulSet cannot name a Secret for each pod, so rotating a key in a running pod
 //! would need a sidecar that can read all keys.
 
-use std::path::Path;
-
-use haltgate_local_node::files::private_temp_dir;
-use haltgate_local_node::pki::{self, CertificateAuthority, CertificateSpec};
-use haltgate_server::Config;
+use haltgate_connection::pki::{self, CertificateSpec};
 use haltgate_terminal::output::outln;
 use rcgen::{Issuer, KeyPair};
 use serde_json::json;
 
 use crate::api::{Api, Kind, SecretData};
 use crate::error::{CaError, KubernetesError};
-use crate::node::check_chart_settings;
 use crate::release::{NODES_MAX, Release};
 
 /// The certificates to issue.
@@ -31,26 +26,23 @@ pub struct Options {
     pub ttl: std::time::Duration,
 }
 
-/// Validates the configuration, and creates the objects that Helm does not manage. With
-/// `is_external`, the CA and the certificates come from another source and are not created.
-///
-/// `config_secrets` names the Secrets with the files that the configuration refers to. If one
+/// Returns whether the Secrets with the files that the configuration refers to all exist. If one
 /// belongs to the same release, Helm creates it only after this Job.
-pub async fn prepare(
-    options: &Options,
-    config: &Path,
-    config_secrets: &[String],
-    is_external: bool,
-) -> Result<(), KubernetesError> {
-    let (api, release) = (Api::in_cluster()?, &options.release);
-    let mut has_files = true;
-    for name in config_secrets {
+pub async fn secrets_exist(names: &[String]) -> Result<bool, KubernetesError> {
+    let (api, mut all_exist) = (Api::in_cluster()?, true);
+    for name in names {
         if api.get(Kind::Secret, name).await?.is_none() {
             outln!("the Secret {name} does not exist yet, so the nodes will check its files when they start");
-            has_files = false;
+            all_exist = false;
         }
     }
-    check_config(config, has_files).map_err(|error| KubernetesError::ChartConfig(Box::new(error)))?;
+    Ok(all_exist)
+}
+
+/// Creates the objects that Helm does not manage. With `is_external`, the CA and the certificates
+/// come from another source and are not created.
+pub async fn prepare(options: &Options, is_external: bool) -> Result<(), KubernetesError> {
+    let (api, release) = (Api::in_cluster()?, &options.release);
     if api.secret(&release.ca_secret()).await?.is_none() {
         // A new CA would lock out every client, and the bootstrap marker would be forgotten.
         if api
@@ -72,28 +64,6 @@ pub async fn prepare(
         }
         false => renew(options).await,
     }
-}
-
-/// Checks the configuration as a node would. The real certificates may not exist yet, so temporary
-/// ones take their place. The other files that it refers to are read only with `has_files`.
-fn check_config(path: &Path, has_files: bool) -> Result<(), KubernetesError> {
-    let mut config = Config::load(path)?;
-    check_chart_settings(&config)?;
-    if !has_files {
-        config.tls.crl = None;
-        config.issuer_connections.clear();
-        config.channel.clear();
-    }
-    let dir = private_temp_dir(&std::env::temp_dir(), "haltgate-")?;
-    let authority = CertificateAuthority::create(dir.path())?;
-    let identity = format!("node/{}", config.node.id);
-    let files = authority.issue(
-        &spec(&identity, &[], time::Duration::HOUR),
-        &dir.path().join("node"),
-    )?;
-    (config.tls.ca, config.tls.cert, config.tls.key) = (authority.cert_path(), files.cert, files.key);
-    pki::TRUST_DOMAIN.clone_into(&mut config.tls.trust_domain);
-    haltgate_server::check(&config).map_err(KubernetesError::ConfigRejected)
 }
 
 fn new_ca() -> Result<SecretData, KubernetesError> {

@@ -6,10 +6,7 @@ use std::str::FromStr;
 use haltgate_client::OpenError;
 use haltgate_client::remote::RequestError;
 use haltgate_http_client::BuildError;
-use haltgate_local_node::NodeError;
-use haltgate_local_node::pki::PkiError;
-use haltgate_server::{ConfigError, RunError};
-use haltgate_store::StoreError;
+use haltgate_connection::pki::PkiError;
 use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 use reqwest::{Method, Url};
 use x509_parser::error::{PEMError, X509Error};
@@ -55,18 +52,6 @@ pub enum KubernetesError {
     /// The StatefulSet is missing, or its status is out of date.
     #[error("Kubernetes has not processed the StatefulSet yet")]
     StatefulSetPending,
-    /// The node's configuration cannot be loaded.
-    #[error(transparent)]
-    Config(#[from] NodeError),
-    /// A node would not start with this configuration.
-    #[error(transparent)]
-    ConfigRejected(RunError),
-    /// The configuration changes this setting, which belongs to the chart.
-    #[error("{0}: the chart manages this setting; remove it")]
-    ManagedSetting(&'static str),
-    /// The check of the configuration failed before anything was written.
-    #[error("the chart's `config` value is invalid: {0}")]
-    ChartConfig(Box<Self>),
     /// The Secret with the CA, which has this name, was deleted.
     #[error("the Secret {0} is missing from an existing installation")]
     CaLost(String),
@@ -85,18 +70,6 @@ pub enum KubernetesError {
     /// The controller cannot open the port of its readiness probe.
     #[error(transparent)]
     ReadyPort(io::Error),
-    /// The identity in the node's data directory cannot be read.
-    #[error(transparent)]
-    Identity(StoreError),
-    /// `haltgate cluster restore` cannot be started.
-    #[error(transparent)]
-    RestoreProcess(io::Error),
-    /// `haltgate cluster restore` exited with an error, which it has printed.
-    #[error("the restore failed")]
-    RestoreFailed,
-    /// The node failed to start or had to exit.
-    #[error(transparent)]
-    Run(RunError),
 }
 
 impl KubernetesError {
@@ -107,8 +80,6 @@ impl KubernetesError {
             Self::Request(error) => Some(error),
             Self::File(error) => Some(error),
             Self::Pki(error) => Some(error),
-            Self::Config(error) => Some(error),
-            Self::ChartConfig(error) => Some(&**error),
             _ => None,
         }
     }
@@ -120,8 +91,6 @@ impl Diagnostic for KubernetesError {
             Self::NotInPod(_)
             | Self::ApiAddress(_)
             | Self::ApiClient(_)
-            | Self::ConfigRejected(_)
-            | Self::ManagedSetting(_)
             | Self::TtlTooLong => ExitStatus::Usage,
             _ => self.inner().map_or(ExitStatus::Failure, Diagnostic::exit_status),
         }
@@ -133,16 +102,9 @@ impl Diagnostic for KubernetesError {
             Self::CaLost(_) | Self::CaUnusable { .. } => {
                 "follow \"If the CA is lost\" in docs/runbooks/restore-kubernetes.md"
             }
-            Self::RestoreFailed => "correct the chart's `restore` values",
             _ => return self.inner()?.hint(),
         };
         Some(hint.to_owned())
-    }
-}
-
-impl From<ConfigError> for KubernetesError {
-    fn from(error: ConfigError) -> Self {
-        NodeError::from(error).into()
     }
 }
 

@@ -1,12 +1,12 @@
-//! The programs that run in the pods of the Helm chart.
+//! The controller and the certificate Jobs of the Helm chart.
 //!
 //! A [`Release`] has objects that Helm does not manage, so that an upgrade, a rollback or an
 //! uninstall cannot change them. [`certificates`] creates them. The [`controller`] owns the size of
-//! the StatefulSet and the membership of the cluster. The [`node`] pods use the Kubernetes API
+//! the StatefulSet and the membership of the cluster. The nodes' pods use the Kubernetes API
 //! only to read the public keys for [`WorkloadIdentity`].
 //!
-//! The templates belong in `charts/haltgate`, and the arguments of `haltgate kubernetes` in `cli`.
-//! Anything that a node also does outside Kubernetes belongs in `server`.
+//! The templates belong in `charts/haltgate`. The arguments of `haltgate kubernetes` belong in `cli`,
+//! and so does the start of a node in its pod, because this crate does not depend on the server.
 
 #![deny(missing_docs)]
 
@@ -14,11 +14,10 @@ mod api;
 pub mod certificates;
 pub mod controller;
 mod error;
-pub mod node;
 mod plan;
 mod release;
 mod workload_identity;
 
 pub use error::{CaError, KubernetesError};
-pub use release::Release;
+pub use release::{RESTORE_KEY, Release, wildcard_address};
 pub use workload_identity::WorkloadIdentity;

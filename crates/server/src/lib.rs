@@ -5,8 +5,8 @@
 //! limits and serves the gRPC and HTTP APIs. [`run`] is the entry point.
 //!
 //! Listeners, access control and RPC handlers belong here. Changes to replicated state belong in
-//! `state-machine`, message validation in `wire`, JSON routes in `http-api`, and request steps that
-//! the embedded library also needs in `pipeline`.
+//! `state-machine`, message validation in `conversions`, JSON routes in `http-api`, and request
+//! steps that the embedded library also needs in `pipeline`.
 //!
 //! # The path of a request
 //!
@@ -16,8 +16,8 @@
 //! 2. `grpc::middleware` applies timeouts and memory limits and records metrics.
 //! 3. `grpc::dispatch` asks [`auth`] to authorize the request. The result is a `RequestContext`,
 //!    which every handler requires.
-//! 4. The handler in `grpc::service` parses the message with the `wire` crate. It then proposes a
-//!    command or reads the replicated state through `state`. PreExec requests go through
+//! 4. The handler in `grpc::service` parses the message with the `conversions` crate. It then
+//!    proposes a command or reads the replicated state through `state`. PreExec requests go through
 //!    `verdict_pipeline`.
 //! 5. Before it sends an ALLOW, `verdict_pipeline` checks the kill switch again.
 //!
@@ -42,15 +42,11 @@ mod tls;
 mod verdict_pipeline;
 
 pub use config::{Config, ConfigError};
-pub use haltgate_cluster::PROBE_ORGANIZATION;
 pub use haltgate_cluster::{Clock, SystemClock};
-pub use http::probes::LimitedListener;
 pub use identity::bearer_credential::ConsoleToken;
-pub use net::unix::bind as bind_unix_socket;
 pub use restore::{check_restore, restore};
 pub use server::private_node::{PrivateNode, PrivateOptions};
 #[cfg(feature = "testing")]
 pub use server::{Addresses, Running};
-pub use server::{RunError, check, raise_file_limit, run};
+pub use server::{RunError, check, run};
 pub use state::emergency_stop;
-pub use tasks::audit_signing_key::load_or_create as signing_seed;

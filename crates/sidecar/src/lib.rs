@@ -5,7 +5,7 @@
 //! specification, and `http` and `calls` serve the different protocol of the reference client.
 //!
 //! The handling of envelopes, which a node also serves, belongs in `http-api`. The choice of a
-//! cluster belongs in `local-node`, and command-line arguments belong in `cli`.
+//! cluster belongs in `connection`, and command-line arguments belong in `cli`.
 
 #![deny(missing_docs)]
 
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::{Client, Credentials};
-use haltgate_local_node::agent_connection::{AgentConnection, Cluster, ConnectionOptions, RemoteCaller};
+use haltgate_connection::agent_connection::{AgentConnection, Cluster, ConnectionOptions, RemoteCaller};
 use haltgate_terminal::output;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -82,7 +82,7 @@ pub async fn run(options: Options) -> Result<(), SidecarError> {
         wait: options.wait,
         stopping: watch::Sender::new(false),
     });
-    haltgate_server::raise_file_limit();
+    haltgate_limits::raise_file_limit();
     let listen = |kind| signal(kind).map_err(SidecarError::Signals);
     let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let http_socket = Socket::bind(&options.socket).await?;
@@ -158,7 +158,7 @@ struct Socket {
 
 impl Socket {
     async fn bind(path: &Path) -> Result<Self, SidecarError> {
-        let listener = haltgate_server::bind_unix_socket(path)
+        let listener = haltgate_http_api::unix_socket::bind(path)
             .await
             .map_err(|error| SidecarError::Listen(path.to_owned(), error))?;
         Ok(Self {

@@ -4,10 +4,7 @@
 //! describe. Once they have been signed (sealed), `history` moves them to a separate database.
 //! `reader` presents both parts as one log.
 //!
-//! `block` compresses entries for the history, and `segment` defines the files of the archive,
-//! which keeps the entries after they have been pruned from the history.
+//! The `archive` crate compresses entries for the history, and keeps them after they are pruned.
 
-pub(crate) mod block;
 pub(crate) mod history;
 pub(crate) mod reader;
-pub(crate) mod segment;

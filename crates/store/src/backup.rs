@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 use crate::data_dir::{DataDir as _, FsDataDir};
 use crate::db_keys;
 use crate::error::{BackupError, SnapshotError, StoreError};
-use crate::fault_injection::fail_point;
+use crate::fail_point;
 use crate::format::codec;
 use crate::format::snapshot_file::{MAGIC, SnapshotData};
 use crate::format::type_config::{Member, Membership, StoredMembership, Vote};

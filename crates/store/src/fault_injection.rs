@@ -9,13 +9,20 @@ pub(crate) mod failpoint;
 pub(crate) mod injected_bugs;
 
 /// Kills the process if `HALTGATE_CRASH` selects the named variant of `Failpoint`.
+#[cfg(feature = "fault-injection")]
+#[macro_export]
 macro_rules! fail_point {
     ($name:ident) => {
-        #[cfg(feature = "fault-injection")]
-        $crate::fault_injection::failpoint::Failpoint::$name.hit();
+        $crate::Failpoint::$name.hit()
     };
 }
-pub(crate) use fail_point;
+
+/// Does nothing, because this build does not have the `fault-injection` feature.
+#[cfg(not(feature = "fault-injection"))]
+#[macro_export]
+macro_rules! fail_point {
+    ($name:ident) => {};
+}
 
 /// Evaluates to `true` if `HALTGATE_BUG` selects the named variant of [`Bug`](crate::Bug).
 #[cfg(feature = "fault-injection")]

@@ -14,7 +14,8 @@
 //! | [`DiskMonitor`] | Free disk space and the thresholds at which writes are refused. |
 //!
 //! Databases, file formats and caches belong here. The types of rows belong in `state-machine`,
-//! transfers between nodes in `cluster`, and the search index in `search`.
+//! transfers between nodes in `cluster`, the audit archive in `archive`, and the search index in
+//! `search`.
 //!
 //! # Durability
 //!
@@ -45,7 +46,6 @@ mod error;
 mod fault_injection;
 mod format;
 mod kv;
-mod object_storage;
 mod pending_call_params;
 mod raft;
 mod recorded_arguments;
@@ -54,15 +54,15 @@ mod state;
 mod state_reader;
 mod store;
 
-pub use crate::audit::block::{DECODED_BYTES_MAX, SegmentFormatError};
 pub use crate::audit::history::{History, RECENT_ENTRIES};
-pub use crate::audit::segment::{EntryRange, Segment};
 pub use crate::backup::{Backup, RestoreTarget};
 pub use crate::blocking_executor::lower_thread_priority;
 #[cfg(feature = "testing")]
 pub use crate::data_dir::memory::MemoryNode;
 pub use crate::data_dir::metadata::Identity;
 pub use crate::error::{BackfillError, BackupError, SnapshotError, StoreError};
+#[cfg(feature = "fault-injection")]
+pub use crate::fault_injection::failpoint::Failpoint;
 #[cfg(feature = "fault-injection")]
 pub use crate::fault_injection::injected_bugs::Bug;
 pub use crate::format::codec::{DecodeError, decode_entry};
@@ -73,7 +73,6 @@ pub use crate::format::type_config::{
 pub use crate::kv::disk_space::{DiskMonitor, DiskPressure, DiskSpace};
 #[cfg(feature = "testing")]
 pub use crate::kv::memory::{CrashSurvival, MemoryDisk};
-pub use crate::object_storage::{Location, ObjectStorage, ObjectStorageError, StoredSegment};
 pub use crate::pending_call_params::{PENDING_PARAMS_BYTES_MAX, ParamsKind, PendingParams};
 pub use crate::raft::log_store::{LogReader, LogStore};
 pub use crate::raft::state_machine::StateMachine;

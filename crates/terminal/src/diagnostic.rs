@@ -9,7 +9,7 @@ use tonic::Code;
 
 /// An error that can end a command. `Display` shows the whole message, including its cause but not
 /// the hint.
-pub trait Diagnostic: std::error::Error {
+pub trait Diagnostic: std::fmt::Display {
     /// Returns the status with which the process exits.
     fn exit_status(&self) -> ExitStatus;
 

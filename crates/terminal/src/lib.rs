@@ -9,6 +9,7 @@
 
 #![deny(missing_docs)]
 
+mod cli_error;
 mod diagnostic;
 mod duration;
 pub mod input_file;
@@ -17,5 +18,6 @@ pub mod output;
 pub mod progress;
 pub mod testing;
 
+pub use cli_error::CliError;
 pub use diagnostic::{Diagnostic, ExitStatus, FileError, file_error};
 pub use duration::parse_duration;

@@ -16,260 +16,59 @@ use source_file_helpers::{
     strip_comment,
 };
 
-/// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
+/// The workspace crates that each crate may depend on. See crates/README.md.
 const LAYERS: &[(&str, &[&str])] = &[
+    // Core.
     ("decision", &[]),
-    ("conformance", &["decision"]),
-    ("inspect", &["decision"]),
     ("audit", &["decision"]),
     ("state-machine", &["audit", "decision"]),
-    ("wire", &["state-machine", "audit", "decision"]),
-    (
-        "pipeline",
-        &["wire", "state-machine", "audit", "decision", "inspect"],
-    ),
-    (
-        "policy-sim",
-        &[
-            "pipeline",
-            "inspect",
-            "wire",
-            "state-machine",
-            "audit",
-            "decision",
-        ],
-    ),
-    ("apply", &["wire", "state-machine", "audit", "decision"]),
-    ("session", &["wire", "decision"]),
-    (
-        "embedded",
-        &[
-            "pipeline",
-            "session",
-            "wire",
-            "state-machine",
-            "audit",
-            "decision",
-        ],
-    ),
-    ("store", &["wire", "state-machine", "audit", "decision"]),
-    (
-        "cluster",
-        &["store", "wire", "state-machine", "audit", "decision"],
-    ),
-    (
-        "search",
-        &["cluster", "store", "policy-sim", "wire", "audit", "decision"],
-    ),
-    ("logging", &[]),
+    ("protocol", &["audit", "decision"]),
+    ("conversions", &["audit", "decision", "protocol", "state-machine"]),
+    ("inspect", &["decision"]),
+    ("pipeline", &["audit", "conversions", "decision", "inspect", "protocol", "state-machine"]),
+    ("policy-sim", &["audit", "conversions", "decision", "inspect", "pipeline", "protocol", "state-machine"]),
+    ("archive", &["audit", "decision", "state-machine"]),
+    ("http-api", &["decision", "guarded-call", "protocol"]),
     ("http-client", &[]),
-    ("cloud-credentials", &["http-client"]),
-    (
-        "notify",
-        &[
-            "http-client",
-            "cluster",
-            "store",
-            "wire",
-            "state-machine",
-            "audit",
-            "decision",
-        ],
-    ),
-    ("http-api", &["session", "wire", "decision"]),
-    (
-        "console",
-        &["http-api", "wire", "state-machine", "audit", "decision"],
-    ),
-    (
-        "server",
-        &[
-            "search",
-            "notify",
-            "http-client",
-            "console",
-            "http-api",
-            "cluster",
-            "store",
-            "wire",
-            "state-machine",
-            "audit",
-            "decision",
-            "pipeline",
-            "logging",
-            "inspect",
-            "policy-sim",
-        ],
-    ),
-    (
-        "client",
-        &["session", "wire", "state-machine", "audit", "decision"],
-    ),
+    ("limits", &["protocol"]),
+    ("logging", &[]),
+    // Server.
+    ("store", &["archive", "audit", "decision", "state-machine"]),
+    ("cluster", &["archive", "audit", "decision", "limits", "protocol", "state-machine", "store"]),
+    ("search", &["audit", "cluster", "conversions", "decision", "policy-sim", "protocol", "store"]),
+    ("notify", &["audit", "cluster", "decision", "http-client", "limits", "protocol", "state-machine", "store"]),
+    ("console", &["audit", "conversions", "decision", "http-api", "protocol", "state-machine"]),
+    ("server", &["archive", "audit", "cluster", "console", "conversions", "decision", "http-api", "http-client", "inspect", "limits", "logging", "notify", "pipeline", "policy-sim", "protocol", "search", "state-machine", "store"]),
+    ("local-node", &["client", "connection", "console", "decision", "http-api", "logging", "protocol", "server", "terminal"]),
+    // Clients.
+    ("guarded-call", &["decision", "protocol"]),
+    ("client", &["audit", "decision", "guarded-call", "protocol"]),
+    ("embedded", &["audit", "conversions", "decision", "guarded-call", "pipeline", "protocol", "state-machine"]),
+    ("terminal", &["client", "decision", "logging", "protocol"]),
+    ("connection", &["client", "decision", "http-api", "http-client", "protocol", "terminal"]),
     ("model-api", &["decision"]),
-    (
-        "proxy",
-        &[
-            "cloud-credentials",
-            "model-api",
-            "http-client",
-            "client",
-            "logging",
-            "wire",
-            "decision",
-        ],
-    ),
-    (
-        "mcp",
-        &[
-            "model-api",
-            "http-client",
-            "client",
-            "logging",
-            "wire",
-            "decision",
-        ],
-    ),
-    ("terminal", &["client", "logging", "wire", "decision"]),
-    (
-        "local-node",
-        &[
-            "terminal",
-            "server",
-            "console",
-            "http-api",
-            "client",
-            "http-client",
-            "logging",
-            "wire",
-            "decision",
-        ],
-    ),
-    (
-        "kubernetes",
-        &[
-            "local-node",
-            "terminal",
-            "server",
-            "store",
-            "client",
-            "http-client",
-            "logging",
-            "wire",
-        ],
-    ),
-    (
-        "audit-tools",
-        &[
-            "local-node",
-            "terminal",
-            "server",
-            "store",
-            "client",
-            "http-client",
-            "wire",
-            "state-machine",
-            "audit",
-            "decision",
-        ],
-    ),
-    (
-        "demo",
-        &[
-            "audit-tools",
-            "audit",
-            "local-node",
-            "terminal",
-            "server",
-            "proxy",
-            "model-api",
-            "client",
-            "http-client",
-            "wire",
-            "decision",
-        ],
-    ),
-    (
-        "bench",
-        &[
-            "local-node",
-            "terminal",
-            "client",
-            "http-client",
-            "wire",
-            "decision",
-        ],
-    ),
-    (
-        "coding-agents",
-        &[
-            "inspect",
-            "mcp",
-            "local-node",
-            "terminal",
-            "proxy",
-            "model-api",
-            "http-api",
-            "http-client",
-            "client",
-            "wire",
-            "decision",
-        ],
-    ),
-    (
-        "sidecar",
-        &[
-            "local-node",
-            "terminal",
-            "server",
-            "http-api",
-            "client",
-            "wire",
-            "decision",
-        ],
-    ),
-    (
-        "doctor",
-        &["coding-agents", "terminal", "client", "wire", "decision"],
-    ),
-    (
-        "cli",
-        &[
-            "doctor",
-            "audit-tools",
-            "apply",
-            "pipeline",
-            "coding-agents",
-            "sidecar",
-            "terminal",
-            "model-api",
-            "client",
-            "proxy",
-            "mcp",
-            "local-node",
-            "logging",
-            "bench",
-            "demo",
-            "kubernetes",
-            "http-client",
-            "server",
-            "console",
-            "http-api",
-            "cluster",
-            "store",
-            "wire",
-            "state-machine",
-            "audit",
-            "decision",
-            "conformance",
-            "policy-sim",
-        ],
-    ),
+    ("cloud-credentials", &["http-client"]),
+    ("proxy", &["client", "cloud-credentials", "decision", "http-client", "logging", "model-api", "protocol"]),
+    ("mcp", &["client", "decision", "http-client", "logging", "model-api", "protocol"]),
+    ("coding-agents", &["client", "connection", "decision", "http-api", "http-client", "inspect", "mcp", "model-api", "protocol", "proxy", "terminal"]),
+    ("run", &["client", "coding-agents", "connection", "decision", "http-client", "model-api", "protocol", "proxy", "terminal"]),
+    ("sidecar", &["client", "connection", "decision", "http-api", "limits", "protocol", "terminal"]),
+    // Tools.
+    ("audit-tools", &["archive", "audit", "client", "connection", "conversions", "decision", "http-client", "limits", "protocol", "state-machine", "terminal"]),
+    ("planner", &["conversions", "decision", "protocol", "state-machine"]),
+    ("health", &["client", "coding-agents", "decision", "protocol", "terminal"]),
+    ("kubernetes", &["client", "connection", "http-client", "logging", "protocol", "terminal"]),
+    ("conformance", &["decision"]),
+    ("demo", &["audit", "audit-tools", "client", "connection", "conversions", "decision", "http-client", "local-node", "model-api", "protocol", "proxy", "server", "terminal"]),
+    ("cli", &["archive", "audit", "audit-tools", "client", "coding-agents", "conformance", "connection", "conversions", "decision", "demo", "health", "http-api", "http-client", "kubernetes", "limits", "local-node", "logging", "mcp", "pipeline", "planner", "protocol", "proxy", "run", "server", "sidecar", "state-machine", "store", "terminal"]),
 ];
 
 /// The further dependencies that only the tests of a crate may have.
 const TEST_DEPENDENCIES: &[(&str, &str)] = &[
     ("decision", "conformance"),
-    ("wire", "conformance"),
+    ("conversions", "conformance"),
+    ("planner", "audit"),
+    ("kubernetes", "conversions"),
     ("embedded", "client"),
     ("server", "client"),
     // These tests build commands, which contain the results of the first phase of policy evaluation.
@@ -284,11 +83,19 @@ const WITHOUT_INSPECTORS: &[&str] = &[
     "decision",
     "audit",
     "state-machine",
-    "wire",
+    "protocol",
+    "conversions",
     "store",
     "cluster",
     "client",
 ];
+
+/// The only crates that may need the server or RocksDB. All clients and the other tools build
+/// without them.
+const WITH_STORAGE: &[&str] = &["store", "cluster", "search", "notify", "server", "local-node", "demo", "cli"];
+
+/// The crates that must build without `state-machine`, so that a change there does not rebuild them.
+const WITHOUT_STATE_MACHINE: &[&str] = &["client", "proxy", "mcp", "coding-agents", "run", "sidecar", "kubernetes"];
 
 /// The pure crates, which must compute the same results on every node.
 const PURE: &[&str] = &["decision", "audit", "state-machine", "inspect", "policy-sim"];
@@ -368,13 +175,43 @@ fn core_crates_build_without_the_inspectors() {
     }
 }
 
-/// Returns the workspace crates that a crate needs outside its tests, directly or indirectly.
+#[test]
+fn clients_and_tools_build_without_the_server_or_rocksdb() {
+    for name in directories(&root().join("crates")).unwrap() {
+        let required = required_crates(&name).unwrap();
+        let found = Vec::from_iter(["server", "store", "rocksdb"].into_iter().filter(|used| required.contains(*used)));
+        if WITH_STORAGE.contains(&name.as_str()) {
+            assert!(found.contains(&"rocksdb"), "remove {name} from WITH_STORAGE");
+        } else {
+            assert!(found.is_empty(), "crates/{name} depends on {found:?}");
+        }
+    }
+}
+
+#[test]
+fn clients_build_without_the_state_machine() {
+    for name in WITHOUT_STATE_MACHINE {
+        let required = required_crates(name).unwrap();
+        assert!(!required.contains("state-machine"), "crates/{name} depends on state-machine");
+    }
+}
+
+#[test]
+fn readme_lists_every_crate() {
+    let readme = fs::read_to_string(root().join("crates/README.md")).unwrap();
+    for name in directories(&root().join("crates")).unwrap() {
+        assert!(readme.contains(&format!("[`{name}`]({name})")), "crates/README.md does not list {name}");
+    }
+}
+
+/// Returns the workspace crates that a crate needs outside its tests, directly or indirectly, and
+/// the external crates that their manifests name.
 fn required_crates(name: &str) -> io::Result<BTreeSet<String>> {
     let (mut found, mut unvisited) = (BTreeSet::new(), vec![name.to_owned()]);
     while let Some(name) = unvisited.pop() {
         let manifest = fs::read_to_string(root().join("crates").join(name).join("Cargo.toml"))?;
         for dependency in dependencies(&manifest) {
-            if dependency.is_in_workspace && !dependency.is_dev && found.insert(dependency.name.clone()) {
+            if !dependency.is_dev && found.insert(dependency.name.clone()) && dependency.is_in_workspace {
                 unvisited.push(dependency.name);
             }
         }

@@ -8,12 +8,12 @@ use std::io::BufReader;
 use std::path::Path;
 
 use haltgate_audit::Unsealed;
-use haltgate_store::{Location, ObjectStorage};
+use haltgate_archive::{Location, ObjectStorage};
 use haltgate_terminal::{file_error, progress};
 
 use super::{ExportChecker, IntegrityReport, TrustedInputs, VERIFY_LABEL};
 use crate::archive::{ArchiveReader, Record};
-use crate::backup::catalog::BackupCatalog;
+use crate::backup_catalog::BackupCatalog;
 use crate::error::ToolError;
 
 pub(super) async fn verify(

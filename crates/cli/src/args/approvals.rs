@@ -39,7 +39,7 @@ pub enum Approvals {
     ///
     /// If the call's level requires several approvers, this command records your vote.
     #[command(after_help = examples!["haltgate approvals approve APPROVAL --reason 'checked the invoice'"])]
-    Approve(DecideApproval),
+    Approve(GrantApproval),
     /// Deny the call.
     #[command(after_help = examples!["haltgate approvals reject APPROVAL --reason 'wrong recipient'"])]
     Reject(DecideApproval),
@@ -47,15 +47,12 @@ pub enum Approvals {
     #[command(after_help = examples![r#"haltgate approvals modify APPROVAL --params '{"amount": 50}'"#])]
     Modify {
         #[command(flatten)]
-        decide: DecideApproval,
+        grant: GrantApproval,
         /// Replacement parameters, as a JSON object. A mask such as `"[masked: /token]"` that you
         /// leave in its place keeps the secret value.
         #[arg(long, value_name = "JSON")]
         params: String,
     },
-    /// Postpone the decision and leave the request open.
-    #[command(after_help = examples!["haltgate approvals defer APPROVAL --reason 'waiting for finance'"])]
-    Defer(DecideApproval),
     /// Mark the request as escalated and leave it open.
     ///
     /// If the guards define a higher level, the request moves to that level and loses its votes.
@@ -125,8 +122,13 @@ pub struct DecideApproval {
     /// now.
     #[arg(long, value_name = "HEX")]
     pub info_digest: Option<String>,
-    /// When approving, proceed even if no node has the call's parameters. Not needed to reject,
-    /// defer or escalate.
+}
+
+#[derive(Debug, Args)]
+pub struct GrantApproval {
+    #[command(flatten)]
+    pub decide: DecideApproval,
+    /// Proceed even if no node has the call's parameters.
     #[arg(long)]
     pub without_params: bool,
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use haltgate_local_node::saved_login::SavedLogin;
+use haltgate_connection::saved_login::SavedLogin;
 
 use super::{DirectoryArgs, ModelUsageArgs, parse_duration, parse_login, parse_pair};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use haltgate_local_node::saved_login::SavedLogin;
+use haltgate_connection::saved_login::SavedLogin;
 
 use super::{CONNECTION_HEADING, RemoteArgs, parse_duration, parse_login};
 
@@ -208,7 +208,7 @@ pub struct Backup {
     #[command(flatten)]
     pub remote: RemoteArgs,
     /// A directory, which is created if necessary, or `s3://BUCKET/PREFIX`.
-    pub location: haltgate_store::Location,
+    pub location: haltgate_archive::Location,
     /// Number of this cluster's backups to keep, or 0 to keep all. Audit entries are never deleted.
     #[arg(long, value_name = "N", default_value_t = 14)]
     pub keep: usize,
@@ -223,7 +223,7 @@ pub struct Backup {
 #[derive(Debug, Args)]
 pub struct Restore {
     /// The directory or `s3://BUCKET/PREFIX` that was passed to `haltgate cluster backup`.
-    pub location: haltgate_store::Location,
+    pub location: haltgate_archive::Location,
     /// Name of the backup, as shown by `--list`. The default is the newest backup.
     #[arg(long, value_name = "NAME")]
     pub backup: Option<String>,

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use clap::builder::PossibleValue;
 use clap::{Args, ValueEnum};
 use haltgate_coding_agents::SupportedAgent;
-use haltgate_local_node::agent_connection::ConnectionOptions;
+use haltgate_connection::agent_connection::ConnectionOptions;
 
 use super::CONNECTION_HEADING;
 

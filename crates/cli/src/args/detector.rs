@@ -2,33 +2,12 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 
 use super::{RemoteArgs, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Detector {
-    /// Report suspicious behavior in a scope. This needs the detector or admin role.
-    #[command(after_help = examples![
-        "haltgate kill detector report org/acme/agent/bot-1 --severity high --reason 'runaway spend'",
-    ])]
-    Report {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// Scope that the report is about, such as `org/ORG/agent/AGENT` or `session/SESSION`.
-        scope: String,
-        /// Severity of the report.
-        #[arg(long, value_enum)]
-        severity: Severity,
-        /// Reason to send to the agents and record in the audit log.
-        #[arg(long, value_name = "TEXT")]
-        reason: String,
-    },
-    /// Tell the cluster that a detector is running.
-    ///
-    /// This needs the detector's certificate.
-    #[command(after_help = examples!["haltgate kill detector check-in --cert detector.crt --key detector.key"])]
-    CheckIn(RemoteArgs),
     /// Pause a scope whenever a detector stops checking in.
     ///
     /// A detector has at most one requirement, which this command replaces.
@@ -69,14 +48,4 @@ pub struct Requirement {
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT")]
     pub reason: Option<String>,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum Severity {
-    /// Only record the report.
-    Low,
-    /// Pause the scope.
-    Medium,
-    /// Halt the scope.
-    High,
 }

@@ -2,8 +2,7 @@
 //!
 //! An agent inherits the settings of the `ceiling`, the `default` guard and its organization's
 //! guard. A guard's tool catalog describes the tools and assigns inspectors to their parameters. An
-//! inspector analyzes one kind of parameter, such as a shell command. A circuit breaker stops a
-//! session that is stuck in a loop.
+//! inspector analyzes one kind of parameter, such as a shell command.
 
 use std::path::PathBuf;
 
@@ -54,10 +53,6 @@ pub enum Guard {
         scope: String,
         #[command(flatten)]
         owner: OwnerArgs,
-        /// Print the rules and settings of the guard's presets in place of `extends`. JSON output
-        /// is always resolved.
-        #[arg(long, conflicts_with = "effective")]
-        resolved: bool,
         /// List every setting that applies to the scope, and the guard that it comes from.
         #[arg(long)]
         effective: bool,
@@ -95,9 +90,6 @@ pub enum Guard {
         /// Guard file (TOML).
         file: PathBuf,
     },
-    /// Generate entries for a guard's tool catalog.
-    #[command(subcommand, after_help = examples!["haltgate guard tools import tools.json"])]
-    Tools(Tools),
     /// Sign several guards and update them atomically.
     #[command(subcommand, after_help = examples![
         "haltgate guard bundle set org/acme=acme.toml org/acme/guard/ci=ci.toml",
@@ -113,21 +105,17 @@ pub struct SetGuard {
     pub file: PathBuf,
 }
 
-const SHADOW_SCOPES: &str = "`org/ORG` or `org/ORG/agent/AGENT`";
-
 #[derive(Debug, Subcommand)]
 pub enum Shadow {
     /// Put an organization or an agent in shadow mode.
     ///
     /// This suspends your budgets, rules, approvals and breakers, and the built-in defaults. Halts
     /// still apply, and an organization cannot suspend the limits of the cluster.
-    #[command(mut_arg("scope", |scope| scope.help(SHADOW_SCOPES)))]
     #[command(after_help = examples!["haltgate guard shadow on org/acme --reason 'trial week'"])]
-    On(ChangeGuard),
+    On(SwitchShadow),
     /// End shadow mode, and enforce the limits from the next call on.
-    #[command(mut_arg("scope", |scope| scope.help(SHADOW_SCOPES)))]
     #[command(after_help = examples!["haltgate guard shadow off org/acme"])]
-    Off(ChangeGuard),
+    Off(SwitchShadow),
     /// Count the calls that would have been blocked, by reason, budget and agent.
     #[command(after_help = examples!["haltgate guard shadow report org/acme --since 24h"])]
     Report {
@@ -140,6 +128,20 @@ pub enum Shadow {
         #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_time)]
         since: i64,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct SwitchShadow {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// `org/ORG` or `org/ORG/agent/AGENT`.
+    pub scope: String,
+    #[command(flatten)]
+    pub owner: OwnerArgs,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT")]
+    #[arg(default_value = "", hide_default_value = true)]
+    pub reason: String,
 }
 
 #[derive(Debug, Args)]
@@ -211,21 +213,6 @@ pub struct DirectoryArgs {
 /// Makes a path absolute. The directory does not have to exist.
 fn parse_directory(path: &str) -> Result<String, std::io::Error> {
     Ok(std::path::absolute(path)?.to_string_lossy().into_owned())
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Tools {
-    /// Print draft catalog entries for the tools of an MCP server.
-    ///
-    /// The draft relies on the server's own descriptions, so review it before you use it.
-    #[command(after_help = examples!["haltgate guard tools import tools.json --prefix mcp__github__"])]
-    Import {
-        /// File that contains the server's response to `tools/list`.
-        file: PathBuf,
-        /// Prefix that the agent's client adds to each tool name, such as `mcp__github__`.
-        #[arg(long, default_value = "", hide_default_value = true)]
-        prefix: String,
-    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -326,22 +313,6 @@ pub enum EvaluateGuard {
         #[arg(long, value_name = "FILE")]
         guard: Option<PathBuf>,
     },
-    /// Report how many recorded sessions a guard's circuit breakers would stop.
-    ///
-    /// The report counts false positives (productive sessions that are stopped) and detected loops.
-    ///
-    /// Each line of the file describes one session:
-    /// `{"src": "SOURCE", "id": "ID", "solved": true, "calls": [["TOOL", ARGUMENTS, SUCCESS, RESULT, null, 0]]}`.
-    ///
-    /// `src` names the data set, and `id` identifies the session in it. `solved` is whether the
-    /// agent completed its task, or `null` if that is unknown.
-    ///
-    /// Each call is an array of six elements. ARGUMENTS and RESULT can be any JSON values,
-    /// including digests, because they are only compared for equality. SUCCESS is `true`, `false`,
-    /// or `null` if no outcome was reported. The fifth element is required but ignored. The sixth
-    /// is 1 if the result contained an error, and 0 otherwise.
-    #[command(after_help = examples!["haltgate guard simulate-breakers sessions.jsonl --guard guard.toml --sessions"])]
-    SimulateBreakers(SimulateBreakers),
 }
 
 #[derive(Debug, Args)]
@@ -435,19 +406,4 @@ pub struct Check {
     pub workspace: Vec<String>,
     #[command(flatten)]
     pub directories: DirectoryArgs,
-}
-
-#[derive(Debug, Args)]
-pub struct SimulateBreakers {
-    /// Recorded sessions as JSON Lines, optionally compressed with gzip.
-    pub file: PathBuf,
-    /// Guard file to evaluate. The default is the built-in guard.
-    #[arg(long, value_name = "FILE")]
-    pub guard: Option<PathBuf>,
-    /// Also report the effect of varying each setting separately.
-    #[arg(long)]
-    pub each_setting: bool,
-    /// Also list each stopped session, with the call and the setting that stopped it.
-    #[arg(long)]
-    pub sessions: bool,
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use haltgate_local_node::saved_login::{LoginError, SavedLogin};
+use haltgate_connection::saved_login::{LoginError, SavedLogin};
 
 #[derive(Debug, Args)]
 pub struct Login {

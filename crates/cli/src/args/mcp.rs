@@ -33,9 +33,8 @@ pub struct Mcp {
     pub upstream_token_file: Option<PathBuf>,
     #[command(flatten)]
     pub connection: AgentConnectionArgs,
-    /// Command that starts the server, and its arguments, for stdio. Without a command, the proxy
-    /// connects to the remote server in the variable `HALTGATE_MCP_SERVER`.
-    #[arg(last = true)]
+    /// Command that starts the server, and its arguments, for stdio.
+    #[arg(last = true, required_unless_present = "listen")]
     pub command: Vec<OsString>,
 }
 

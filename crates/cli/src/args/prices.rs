@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use haltgate_local_node::saved_login::SavedLogin;
+use haltgate_connection::saved_login::SavedLogin;
 
 use super::time::parse_time;
 use super::{CONNECTION_HEADING, RemoteArgs, parse_duration, parse_login};
@@ -20,7 +20,6 @@ pub enum Prices {
     #[command(after_help = examples![
         "haltgate budget prices show claude-sonnet-4-5",
         "haltgate budget prices show gpt-5 --agent org/acme/agent/bot-1",
-        "haltgate budget prices show gpt-5 --table data.json",
     ])]
     Show(ShowPrices),
     /// Replace the price table of a running cluster.
@@ -68,11 +67,8 @@ pub struct ShowPrices {
     pub provider: Option<String>,
     /// Also apply the guards of this agent (`org/ORG/agent/AGENT`) or organization (`org/ORG`).
     /// With `haltgate --context local`, the default is the agent that `haltgate run` uses.
-    #[arg(long, value_name = "SCOPE", conflicts_with_all = ["table", "built_in"])]
+    #[arg(long, value_name = "SCOPE", conflicts_with = "built_in")]
     pub agent: Option<String>,
-    /// Use the price table in this file, and no cluster.
-    #[arg(long, value_name = "FILE", conflicts_with = "built_in")]
-    pub table: Option<PathBuf>,
     /// Use the built-in price table, even if a cluster is configured.
     #[arg(long)]
     pub built_in: bool,
@@ -102,7 +98,7 @@ pub struct ShowPrices {
 impl ShowPrices {
     /// Returns the connection options, or `None` if no cluster is to be used.
     pub fn remote(&self) -> Option<RemoteArgs> {
-        if self.built_in || self.table.is_some() {
+        if self.built_in {
             return None;
         }
         let remote = RemoteArgs {

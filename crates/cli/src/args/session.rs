@@ -12,11 +12,6 @@ use super::{RemoteArgs, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Session {
-    /// Open a session and print its ID.
-    ///
-    /// This needs the agent's certificate.
-    #[command(after_help = examples!["haltgate session register --org acme --agent bot-1"])]
-    Register(RegisterSession),
     /// List sessions, most recently active first.
     #[command(after_help = examples!["haltgate session list", "haltgate session list org/acme/agent/bot-1"])]
     List {
@@ -101,21 +96,6 @@ pub enum Session {
     /// The guard setting `record_arguments` selects the calls whose arguments are recorded.
     #[command(subcommand, after_help = examples!["haltgate session arguments show SESSION", "haltgate session arguments show --approval APPROVAL"])]
     Arguments(Arguments),
-}
-
-#[derive(Debug, Args)]
-pub struct RegisterSession {
-    #[command(flatten)]
-    pub remote: RemoteArgs,
-    /// Organization of the agent. The default is the one in the certificate.
-    #[arg(long)]
-    pub org: Option<String>,
-    /// Agent name in the agent's certificate.
-    #[arg(long)]
-    pub agent: String,
-    /// Named guard to apply to the session.
-    #[arg(long)]
-    pub guard: Option<String>,
 }
 
 #[derive(Debug, Args)]

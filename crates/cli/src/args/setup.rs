@@ -25,7 +25,7 @@ pub struct Setup {
     /// Where approval requests are answered. The default is the earlier choice, or else `client`.
     #[arg(long, value_enum, value_name = "WHERE", conflicts_with = "undo")]
     pub approvals: Option<ApprovalPrompt>,
-    /// Which MCP servers to wrap in `haltgate mcp`. Each is started or contacted to list its tools.
+    /// Which local MCP servers to wrap in `haltgate mcp`. Each is started to list its tools.
     #[arg(
         long,
         value_enum,

@@ -20,16 +20,16 @@ use std::time::Duration;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use haltgate_client::{Credentials, Pool};
-use haltgate_local_node::agent_connection::{enclosing_run, variable};
-use haltgate_local_node::files::{AtomicFile, create_private_dir};
-use haltgate_local_node::local_node::{LocalNode, state_dir};
-use haltgate_local_node::saved_login::SavedLogin;
-use haltgate_terminal::output;
+use haltgate_connection::agent_connection::{enclosing_run, variable};
+use haltgate_connection::files::{AtomicFile, create_private_dir};
+use haltgate_connection::local_node::{LocalNode, state_dir};
+use haltgate_connection::saved_login::SavedLogin;
+use haltgate_terminal::{output, CliError};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::args::{self, Output, RemoteArgs, SetContext, help_page, parse_login};
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 
 /// The name of the built-in context, which is the admin of the local node.
 pub const LOCAL: &str = "local";

@@ -1,5 +1,4 @@
-//! Commands for demonstrating, measuring and testing Haltgate itself.
+//! Commands for demonstrating and testing Haltgate itself.
 
-pub mod bench;
 pub mod conformance;
 pub mod demo;

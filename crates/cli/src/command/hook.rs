@@ -3,9 +3,9 @@
 use haltgate_coding_agents::hook::{self, Options};
 use haltgate_coding_agents::key_helper;
 use haltgate_terminal::output::outln;
+use haltgate_terminal::CliError;
 
 use crate::args::Hook;
-use crate::error::CliError;
 
 pub async fn run(args: Hook) -> Result<(), CliError> {
     if let Some(url) = args.connection.login.as_deref().filter(|_| args.print_key) {

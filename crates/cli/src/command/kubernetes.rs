@@ -1,9 +1,11 @@
 //! `haltgate kubernetes`: starts the programs that run in the pods of the Helm chart.
 
-use haltgate_kubernetes::{WorkloadIdentity, certificates, controller, node};
+mod node;
+
+use haltgate_kubernetes::{WorkloadIdentity, certificates, controller};
+use haltgate_terminal::CliError;
 
 use crate::args::{Kubernetes, Release, ReleaseCertificates};
-use crate::error::CliError;
 
 pub async fn run(command: Kubernetes) -> Result<(), CliError> {
     match command {
@@ -13,13 +15,10 @@ pub async fn run(command: Kubernetes) -> Result<(), CliError> {
             config_secret,
             external_certificates,
         } => {
-            certificates::prepare(
-                &certificates.into(),
-                &config,
-                &config_secret,
-                external_certificates,
-            )
-            .await?
+            let has_files = certificates::secrets_exist(&config_secret).await?;
+            node::check_config(&config, has_files)
+                .map_err(|error| error.context("the chart's `config` value is invalid"))?;
+            certificates::prepare(&certificates.into(), external_certificates).await?;
         }
         Kubernetes::Renew(args) => certificates::renew(&args.into()).await?,
         Kubernetes::Controller(args) => {
@@ -37,14 +36,7 @@ pub async fn run(command: Kubernetes) -> Result<(), CliError> {
             };
             Box::pin(controller::run(options)).await?;
         }
-        Kubernetes::Node(args) => {
-            let options = node::Options {
-                release: args.release.into(),
-                config: args.config,
-                restore: args.restore,
-            };
-            Box::pin(node::run(options)).await?;
-        }
+        Kubernetes::Node(args) => Box::pin(node::run(args)).await?,
     }
     Ok(())
 }

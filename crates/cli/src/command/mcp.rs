@@ -2,7 +2,6 @@
 
 mod changed_tools;
 
-use std::ffi::OsString;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,20 +9,19 @@ use futures::FutureExt as _;
 use haltgate_client::Registration;
 use haltgate_coding_agents::hook::has_watcher;
 use haltgate_coding_agents::session_id_from_environment;
-use haltgate_coding_agents::setup::{REMOTE_SERVER_VARIABLE, endpoint_from_environment, pin_file};
+use haltgate_coding_agents::setup::pin_file;
 use haltgate_decision::Digest;
-use haltgate_local_node::agent_connection::{AgentConnection, Announcement, ConnectionOptions};
-use haltgate_local_node::files::ProcessFile;
+use haltgate_connection::agent_connection::{AgentConnection, Announcement, ConnectionOptions};
+use haltgate_connection::files::ProcessFile;
 use haltgate_logging::LogFormat;
 use haltgate_mcp::http::{HttpError, HttpProxy};
-use haltgate_mcp::stdio::{Endpoint, StdioError};
+use haltgate_mcp::stdio::{ServerCommand, StdioError};
 use haltgate_mcp::{Config, ConnectError, Connection, Proxy};
-use haltgate_terminal::{ExitStatus, input_file, output};
+use haltgate_terminal::{ExitStatus, input_file, output, CliError};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::OnceCell;
 
 use crate::args::{Mcp, McpCommand, Output};
-use crate::error::CliError;
 
 /// How long to wait for the first connection before starting the server. A configuration error
 /// within this time ends the command.
@@ -48,19 +46,10 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
         .as_deref()
         .map(input_file::read_text)
         .transpose()?;
-    let endpoint = args
-        .listen
-        .is_none()
-        .then(|| stdio_endpoint(&args.command))
-        .transpose()?;
-    let remote = match &endpoint {
-        Some(Endpoint::Remote(server)) => Some(server.identity()),
-        _ => args.upstream.clone().map(String::into_bytes),
-    };
     // The working directory is the project only if the client has started the proxy.
     let project_dir = std::env::current_dir().ok().filter(|_| args.upstream.is_none());
     let words = args.command.iter().map(|word| word.as_encoded_bytes());
-    let identity = Vec::from_iter(words.chain(remote.as_deref())).join(&0_u8);
+    let identity = Vec::from_iter(words.chain(args.upstream.as_deref().map(str::as_bytes))).join(&0_u8);
     let config = Config {
         server_digest: Digest::sha256(&identity),
         pins: pin_file(&name)?,
@@ -92,20 +81,23 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
             _ = term.recv() => {}
         }
     };
-    if let Some(endpoint) = &endpoint {
-        let result = Box::pin(haltgate_mcp::stdio::serve(proxy, endpoint, shutdown)).await;
+    let Some((address, url)) = args.listen.zip(args.upstream) else {
+        let command = ServerCommand {
+            words: args.command,
+            variables: std::env::vars_os().collect(),
+            dir: ".".into(),
+        };
+        let result = Box::pin(haltgate_mcp::stdio::serve(proxy, &command, shutdown)).await;
         return result.map_err(|error| match error {
             StdioError::Start(_) => {
                 CliError::usage(error).with_hint("check the command after `--`, and PATH")
             }
             StdioError::Exited(_) => CliError::failure(error),
         });
-    }
-    let listener = args.listen.zip(args.upstream);
-    let (address, url) = listener.ok_or_else(|| CliError::usage("--listen requires --upstream"))?;
+    };
     let bound = HttpProxy::bind(proxy, address, &url, token.as_deref()).await;
     let listener = bound.map_err(|error| match error {
-        HttpError::InvalidUrl | HttpError::InvalidToken | HttpError::InvalidHeader | HttpError::Client(_) => {
+        HttpError::InvalidUrl | HttpError::InvalidToken | HttpError::Client(_) => {
             CliError::usage(error)
         }
         HttpError::Listen(..) => CliError::failure(error).with_hint("choose another address with `--listen`"),
@@ -113,22 +105,6 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
     output::announce_in_background(format!("listening on {}", listener.url()));
     listener.serve(shutdown).await;
     Ok(())
-}
-
-fn stdio_endpoint(command: &[OsString]) -> Result<Endpoint, CliError> {
-    if !command.is_empty() {
-        return Ok(Endpoint::Command {
-            words: command.to_vec(),
-            variables: std::env::vars_os().collect(),
-            dir: ".".into(),
-        });
-    }
-    let endpoint = endpoint_from_environment().ok_or_else(|| {
-        CliError::usage("no MCP server was given").with_hint(format!(
-            "add the server's command after `--`, or set {REMOTE_SERVER_VARIABLE} to a JSON object"
-        ))
-    })?;
-    endpoint.map_err(CliError::usage)
 }
 
 /// Connects to the cluster, and tries again for each call until it has succeeded.
@@ -167,7 +143,7 @@ impl Connector {
         } = self
             .open()
             .await
-            .map_err(|error| ConnectError::Open(error.into()))?;
+            .map_err(|error| ConnectError::Open(error.to_string().into()))?;
         let registration = Registration {
             session_key: Some(session_key.clone()),
             ..Registration::default()

@@ -8,12 +8,11 @@ use haltgate_client::{Client, Credentials, TokenFile};
 use haltgate_local_node::dev_node::client_credentials;
 use haltgate_logging::LogFormat;
 use haltgate_proxy::{Config, Proxy, Relay, StartError};
-use haltgate_server::identity::Identity;
-use haltgate_terminal::output;
+use haltgate_decision::identity::Identity;
+use haltgate_terminal::{output, CliError};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::args;
-use crate::error::CliError;
 
 /// The timeout of a request to the cluster, including its retries. It covers a leader election.
 const PROXY_RPC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +41,7 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
         .timeout(PROXY_RPC_TIMEOUT)
         .report_rate_limits();
     start_logging()?;
-    config.open_files = haltgate_server::raise_file_limit();
+    config.open_files = haltgate_limits::raise_file_limit();
     if config.tls.is_none() && !config.listen.ip().is_loopback() {
         output::warning("keys and prompts reach the proxy unencrypted; add `[tls]` to its configuration");
     }
@@ -66,7 +65,7 @@ async fn run_relay(args: &args::Proxy, url: &str, key_file: &Path) -> Result<(),
     let credential = Arc::new(TokenFile::open(key_file).map_err(CliError::usage)?);
     let relay = Relay::new(url, args.ca.as_deref(), credential).map_err(start_error)?;
     start_logging()?;
-    let _ = haltgate_server::raise_file_limit();
+    let _ = haltgate_limits::raise_file_limit();
     let (mut interrupt, mut term) = signals()?;
     let address = args.listen.unwrap_or(Config::default().listen);
     let address = relay.listen(address).await.map_err(start_error)?;

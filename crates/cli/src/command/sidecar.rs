@@ -1,9 +1,9 @@
 //! `haltgate sidecar`: serves SP/1.0 clients on Unix sockets.
 
 use haltgate_sidecar::Options;
+use haltgate_terminal::CliError;
 
 use crate::args::Sidecar;
-use crate::error::CliError;
 
 pub async fn run(args: Sidecar) -> Result<(), CliError> {
     let options = Options {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use haltgate_local_node::local_node::executable;
+use haltgate_connection::local_node::executable;
 use haltgate_terminal::parse_duration;
 use serde_json::{Map, Value, json};
 

@@ -1,7 +1,7 @@
 //! Notifies an enclosing `haltgate run` that a coding agent's hooks are active, so that its LLM
 //! proxy can leave the agent's tool calls to them.
 
-use haltgate_local_node::agent_connection::{AgentConnection, Announcement, enclosing_run};
+use haltgate_connection::agent_connection::{AgentConnection, Announcement, enclosing_run};
 use haltgate_terminal::input_file;
 use serde_json::Value;
 

@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
-use haltgate_local_node::files::AtomicFile;
+use haltgate_connection::files::AtomicFile;
 use haltgate_terminal::file_error;
 use serde_json::Value;
 

@@ -4,8 +4,8 @@ use std::io;
 use std::path::PathBuf;
 
 use haltgate_client::remote::RequestError;
-use haltgate_local_node::NodeError;
-use haltgate_local_node::agent_connection::ConnectionError;
+use haltgate_connection::NodeError;
+use haltgate_connection::agent_connection::ConnectionError;
 use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 use tonic::Status;
 

@@ -1,4 +1,4 @@
-//! Wraps an agent's MCP servers, so that the agent reaches them through `haltgate mcp`.
+//! Wraps an agent's local MCP servers, so that the agent reaches them through `haltgate mcp`.
 //!
 //! `setup` records which servers it has wrapped. `--undo` can therefore find them from any
 //! directory, and does not change servers that the user wrapped by hand.
@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use futures::future::{join_all, try_join_all};
-use haltgate_local_node::agent_connection::variable;
-use haltgate_local_node::files::create_private_dir;
+use futures::future::try_join_all;
+use haltgate_connection::agent_connection::variable;
+use haltgate_connection::files::create_private_dir;
 use haltgate_mcp::is_valid_server_name;
-use haltgate_mcp::stdio::Endpoint;
+use haltgate_mcp::stdio::ServerCommand;
 use haltgate_terminal::output;
 
 use super::error::SetupError;
 use super::mcp_catalog::{McpCatalog, pin_file};
-use super::{Installation, Target, mcp_edits, mcp_launch, mcp_remote, read_record, write_record};
+use super::{Installation, Target, mcp_edits, mcp_launch, read_record, write_record};
 use crate::agent::{ENV_PROGRAM, HookCommand};
 use crate::mcp_servers::{ProxyCommand, STATE_VARIABLE, is_mcp_proxy};
 use crate::settings::Level;
@@ -29,9 +29,7 @@ pub struct McpPlan {
     /// The definitions that `setup` wraps.
     locations: Vec<Location>,
     /// The servers that will have a proxy, by name.
-    servers: BTreeMap<String, Endpoint>,
-    /// The remote servers that will be wrapped if they turn out not to need OAuth.
-    remote_candidates: Vec<(Server, Endpoint)>,
+    servers: BTreeMap<String, ServerCommand>,
     /// A message for each server that stays unwrapped.
     skipped: Vec<String>,
 }
@@ -39,39 +37,18 @@ pub struct McpPlan {
 impl Installation {
     /// Describes which MCP servers the plan wraps. Returns `None` if it wraps none.
     pub fn mcp_summary(&self) -> Option<String> {
-        let remote = self
-            .mcp
-            .remote_candidates
-            .iter()
-            .map(|(server, _)| format!("{} (unless it needs OAuth)", server.name));
-        let names = Vec::from_iter(self.mcp.servers.keys().cloned().chain(remote)).join(", ");
+        let names = Vec::from_iter(self.mcp.servers.keys().cloned()).join(", ");
         (!names.is_empty()).then(|| {
             format!(
                 "Setup will wrap these MCP servers in Haltgate's proxy: {names}.\n\
-                 Each definition will run `haltgate mcp --name=NAME`. A URL and its headers move into `env`.\n\
-                 Setup starts or contacts each server to pin its tools and to find the read-only ones.\n\
+                 Each definition will run `haltgate mcp --name=NAME`.\n\
+                 Setup starts each server to pin its tools and to find the read-only ones.\n\
                  You approve their calls with `haltgate approvals`, and not in the agent's prompt."
             )
         })
     }
 
-    /// Contacts the remote servers, and adds those that do not need OAuth to the plan. This sends
-    /// their configured headers, so call it only after the user has agreed.
-    pub async fn probe_remote_servers(&mut self) {
-        let servers = std::mem::take(&mut self.mcp.remote_candidates);
-        if !servers.is_empty() {
-            output::note("checking whether the remote MCP servers need OAuth");
-        }
-        let results = join_all(servers.iter().map(|(_, endpoint)| endpoint.probe())).await;
-        for ((server, endpoint), result) in servers.into_iter().zip(results) {
-            match result {
-                Ok(()) => self.wrap(server, endpoint),
-                Err(reason) => self.skip(&server, &reason),
-            }
-        }
-    }
-
-    fn wrap(&mut self, server: Server, endpoint: Endpoint) {
+    fn wrap(&mut self, server: Server, command: ServerCommand) {
         let proxy = proxy_words(&self.command, &server.name);
         if let Err(error) = mcp_edits::set_proxy(&mut self.changes, &server.location, &proxy) {
             return self.skip(&server, &error);
@@ -83,7 +60,7 @@ impl Installation {
             ));
         }
         self.mcp.locations.push(server.location);
-        self.mcp.servers.insert(server.name, endpoint);
+        self.mcp.servers.insert(server.name, command);
     }
 
     fn skip(&mut self, server: &Server, reason: &dyn Display) {
@@ -95,7 +72,7 @@ impl Installation {
 }
 
 impl Target {
-    /// Adds the MCP servers to a plan, without starting or contacting them.
+    /// Adds the MCP servers to a plan, without starting them.
     pub fn plan_wrapping(&self, plan: &mut Installation, includes_project_files: bool) {
         let settings = self.options.agent.0.mcp_settings(&self.dir);
         let (servers, recorded) = (settings.servers(&self.dir), self.wrapped_servers());
@@ -113,26 +90,25 @@ impl Target {
                 true => self.empty_dir(),
                 false => self.dir.clone(),
             };
-            match mcp_launch::endpoint(&server, &dir, settings.passes_all_variables) {
-                Err(error) => plan.skip(&server, &error),
-                Ok(endpoint) if is_remote(&server.definition) => {
-                    plan.mcp.remote_candidates.push((server, endpoint))
-                }
-                Ok(endpoint) if !is_wrapped_by_user => plan.wrap(server, endpoint),
-                Ok(endpoint) if is_mcp_proxy(&server) => drop(plan.mcp.servers.insert(server.name, endpoint)),
-                Ok(_) => plan.skip(&server, &"it already has a proxy with another name or program"),
+            let command = mcp_launch::command(&server, &dir, settings.passes_all_variables);
+            if !is_wrapped_by_user {
+                plan.wrap(server, command);
+            } else if is_mcp_proxy(&server) {
+                plan.mcp.servers.insert(server.name, command);
+            } else {
+                plan.skip(&server, &"it already has a proxy with another name or program");
             }
         }
     }
 
-    fn reason_to_skip(&self, server: &Server, includes_project_files: bool) -> Option<String> {
+    fn reason_to_skip(&self, server: &Server, includes_project_files: bool) -> Option<&'static str> {
         let words = command_words(&server.definition);
         // Starting this bridge to a remote server can open a browser for a sign-in.
         let is_bridge = words
             .iter()
             .any(|word| word.split(['/', '@']).any(|part| part == "mcp-remote"));
         let reason = match server.level {
-            _ if is_bridge => "it uses `mcp-remote`, which may need OAuth",
+            _ if is_bridge || is_remote(&server.definition) => "it is a remote server",
             _ if !is_valid_server_name(&server.name) => "its name is not valid for `haltgate mcp --name`",
             Level::Managed => "it is not in your own settings files",
             // Setting up a guard must not run commands from an untrusted repository.
@@ -140,11 +116,10 @@ impl Target {
                 "the project defines it; if you trust it, add `--mcp all`"
             }
             _ if server.is_global && self.options.project => "other projects also use it",
-            _ if is_remote(&server.definition) => return mcp_remote::unsupported_reason(&server.definition),
             _ if words.is_empty() => "it has no valid command",
             Level::User | Level::Project => return None,
         };
-        Some(reason.to_owned())
+        Some(reason)
     }
 
     /// Returns the file with the catalog entries for a cluster's administrator.
@@ -199,7 +174,7 @@ impl Target {
             output::note("listing the tools of the MCP servers");
             create_private_dir(&self.empty_dir())?;
             let listed =
-                try_join_all(servers.iter().map(|(name, endpoint)| pin_tools(name, endpoint))).await?;
+                try_join_all(servers.iter().map(|(name, command)| pin_tools(name, command))).await?;
             let _ = std::fs::remove_dir_all(self.empty_dir());
             let names = Vec::from_iter(servers.keys().cloned());
             let catalog = match plan.is_local {
@@ -235,8 +210,8 @@ impl Target {
 
 /// Pins a server's tools, and returns whether that succeeded. A failure is only a warning,
 /// because the server may work for the agent.
-async fn pin_tools(name: &str, endpoint: &Endpoint) -> Result<bool, SetupError> {
-    match endpoint.pin_tools(&pin_file(name)?).await {
+async fn pin_tools(name: &str, command: &ServerCommand) -> Result<bool, SetupError> {
+    match command.pin_tools(&pin_file(name)?).await {
         Ok(unreviewed) if unreviewed.is_empty() => {}
         Ok(_) => {
             output::warning(&format!("`{name}` has new or changed tools, which are disabled"));

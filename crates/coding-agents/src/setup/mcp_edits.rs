@@ -4,11 +4,10 @@ use jsonc_parser::cst::{CstInputValue, CstObject, CstRootNode};
 use serde_json::Value;
 use toml_edit::{Array, DocumentMut, Item, TableLike};
 
-use super::mcp_remote;
 use crate::mcp_servers::ProxyCommand;
 use crate::settings::file_change::FileChange;
 use crate::settings::json::{self, Syntax};
-use crate::settings::mcp::{Location, command_words, is_remote};
+use crate::settings::mcp::{Location, command_words};
 use crate::settings::{SettingsError, invalid_file, is_same_file, is_toml, parse, with_line_endings_of};
 
 /// Adds a change that wraps the server at `location` in `proxy`, replacing any earlier proxy. An
@@ -32,16 +31,7 @@ pub fn set_proxy(
     let Some(old) = json::nested(&settings, keys) else {
         return Ok(false);
     };
-    let edited = match is_remote(old) || mcp_remote::wrapped_settings(old).is_some() {
-        true if proxy.is_empty() => replace_definition(location, text, old, &mcp_remote::unwrapped(old)),
-        true => replace_definition(
-            location,
-            text,
-            old,
-            &mcp_remote::wrapped(old, proxy, is_toml(file)),
-        ),
-        false => replace_proxy(location, text, &command_words(old), proxy),
-    };
+    let edited = replace_proxy(location, text, &command_words(old), proxy);
     let problem = format!("`{}` has a repeated key or an invalid value", keys.join("."));
     change.after = Some(edited.ok_or_else(|| invalid_file(file, &problem))?);
     Ok(true)
@@ -62,40 +52,6 @@ fn replace_proxy(location: &Location, text: &str, old: &[&str], proxy: &[String]
         false => edit_json(text, keys, start, kept)?,
     };
     (command_words(&read_back(location, &edited)?) == new).then_some(edited)
-}
-
-/// Returns `text` with the definition `new`. Unchanged members keep their formatting.
-fn replace_definition(location: &Location, text: &str, old: &Value, new: &Value) -> Option<String> {
-    if old == new {
-        return Some(text.to_owned());
-    }
-    let removed = old.as_object()?.keys().filter(|key| old.get(key) != new.get(key));
-    let added = new
-        .as_object()?
-        .iter()
-        .filter(|(key, _)| old.get(key) != new.get(key));
-    let edited = if is_toml(&location.file) {
-        let mut document: DocumentMut = text.parse().ok()?;
-        let server = toml_table(&mut document, &location.keys)?;
-        for key in removed {
-            server.remove(key);
-        }
-        for (key, value) in added {
-            let value = toml::Value::try_from(value).ok()?.to_string();
-            server.insert(key, Item::Value(value.parse().ok()?));
-        }
-        with_line_endings_of(text, document.to_string())
-    } else {
-        let (document, server) = json_object(text, &location.keys)?;
-        for key in removed {
-            server.get(key)?.remove();
-        }
-        for (key, value) in added {
-            server.append(key, json::to_syntax(value));
-        }
-        document.to_string()
-    };
-    (read_back(location, &edited)? == *new).then_some(edited)
 }
 
 /// Returns the definition that the agent would read after an edit. If a key is repeated, the edit

@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 
 use haltgate_http_client::roots_at;
-use haltgate_local_node::agent_connection::variable;
-use haltgate_local_node::saved_login::SavedLogin;
+use haltgate_connection::agent_connection::variable;
+use haltgate_connection::saved_login::SavedLogin;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

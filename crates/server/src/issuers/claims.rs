@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use haltgate_decision::{AgentId, AttributeValue, Attribution, Digest, IdError, OrganizationId};
 use haltgate_state_machine::row::issuer::{DEFAULT_USER, Issuer, RoleRule, render};
 use serde_json::Value;
+use haltgate_decision::identity::{Identity, organization_id};
 
-use crate::identity::{Identity, organization_id};
 use crate::issuers::jwt::{Claims, as_list};
 
 /// The maximum number of characters of untrusted text in a message. Every valid identity path fits.

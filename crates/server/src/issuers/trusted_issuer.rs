@@ -139,7 +139,7 @@ impl TrustedIssuer {
             holder: Principal {
                 issuer: Some(Box::new(self.id.clone())),
                 attribution: attribution.into_stored(),
-                ..identity.principal()
+                ..Principal::from(&identity)
             },
             identity,
             expires_at: token.expires_at,

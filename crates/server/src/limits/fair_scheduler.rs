@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 
 use futures::task::AtomicWaker;
-use haltgate_cluster::QuotaKey;
+use haltgate_limits::QuotaKey;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;

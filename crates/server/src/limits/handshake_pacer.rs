@@ -18,12 +18,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_cluster::QuotaKey;
+use haltgate_limits::QuotaKey;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use crate::identity::quota_key;
 use crate::limits::fair_scheduler::FairQueue;
 
 /// A scheduling queue is congested while a task waits longer than this. The limit is low because each
@@ -86,7 +85,7 @@ impl HandshakePacer {
     pub async fn wait(&self, label: FleetLabel, address: IpAddr) -> Turn {
         let known = self.0.lock().by_label.get(&label).cloned();
         let (lock, queue) = known.unwrap_or_else(|| {
-            let network = quota_key::for_address(address);
+            let network = QuotaKey::for_address(address);
             (self.0.lock().lock_for(&network), FairQueue::default())
         });
         Turn(lock.lock_owned().await, queue)

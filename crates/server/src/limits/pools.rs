@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use haltgate_cluster::QuotaPool;
+use haltgate_limits::QuotaPool;
 use parking_lot::Mutex;
 
 use crate::telemetry::metrics::Metrics;

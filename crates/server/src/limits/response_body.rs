@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use haltgate_cluster::{Permit, QuotaKey, QuotaPool};
+use haltgate_limits::{Permit, QuotaKey, QuotaPool};
 use http_body::{Frame, SizeHint};
 use tonic::Status;
 use tonic::body::Body;

@@ -15,11 +15,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use haltgate_cluster::{Permit, QuotaKey, QuotaPool};
+use haltgate_limits::{Permit, QuotaKey, QuotaPool};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::identity::quota_key;
 use crate::limits::connections::{ConnectionTable, OpenFile};
 use crate::limits::fair_scheduler::{FairQueue, FairQueues};
 use crate::limits::pools::Pools;
@@ -128,7 +127,7 @@ impl Handshakes {
         if self.pending.len() >= self.sweep_threshold {
             self.remove_finished();
         }
-        let network = quota_key::for_address(from);
+        let network = QuotaKey::for_address(from);
         let mut permit = self.acquire(&network);
         let is_full = permit.is_none();
         if is_full && let Some(victim) = self.take_eviction_victim(&network) {

@@ -7,7 +7,6 @@ use tokio::net::{TcpListener, UnixListener};
 
 use crate::config::ListenSection;
 use crate::net::listener::{Listener, listen};
-use crate::net::unix;
 use crate::server::private_node::PrivateOptions;
 use crate::server::{Addresses, RunError};
 
@@ -70,5 +69,5 @@ fn bind_port(key: &str, address: SocketAddr) -> Result<TcpListener, RunError> {
 async fn bind_socket(key: &str, path: &Path) -> Result<UnixListener, RunError> {
     let listener = format!("{key} {}", path.display());
     let failed = |source| RunError::Bind { listener, source };
-    unix::bind(path).await.map_err(failed)
+    haltgate_http_api::unix_socket::bind(path).await.map_err(failed)
 }

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use haltgate_cluster::{Entropy as _, Permit, SystemEntropy};
+use haltgate_cluster::{Entropy as _, SystemEntropy};
+use haltgate_limits::Permit;
 use haltgate_decision::{AgentId, ApprovalId, OrganizationId, SessionId};
 use haltgate_state_machine::row::Session;
 use haltgate_state_machine::{Event, Scope};
@@ -300,7 +301,7 @@ mod tests {
     use haltgate_state_machine::row::Session;
 
     use super::{APPROVALS_MAX, Inbox, Subscribers, Topic};
-    use crate::identity::Identity;
+    use haltgate_decision::identity::Identity;
     use crate::identity::caller::{Caller, PresentedCredential};
 
     fn open() -> (Arc<Subscribers>, Arc<Inbox>, Session) {

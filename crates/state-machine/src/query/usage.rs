@@ -6,9 +6,10 @@ use std::ops::{ControlFlow, Range};
 use haltgate_decision::{
     AgentId, Attribute, AttributeValue, Attribution, CredentialId, Keyword, OrganizationId, Timestamp,
 };
+use haltgate_decision::identity::PROBE_ORGANIZATION;
 
 use super::scan;
-use crate::principal::{PROBE_ORGANIZATION, Principal};
+use crate::principal::Principal;
 use crate::row::key::{current_usage_range, usage_period_range};
 use crate::row::usage::{Interval, Label, UsageName, UsageOwner};
 use crate::row::{Credential, Fault, Key, Read as _, Row, Rows, UsageTotals};

@@ -18,14 +18,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use haltgate_audit::{Entry, Seal, chain};
 use haltgate_state_machine::row::{Key, Read as _, Row};
 use parking_lot::Mutex;
+use haltgate_archive::block::{self, Block};
+use haltgate_archive::{EntryRange, SEGMENT_ENTRIES, Segment};
 
-use crate::audit::block::{self, Block};
 use crate::audit::reader::{self, BlockCache, ChainView, first_sequence};
-use crate::audit::segment::{EntryRange, SEGMENT_ENTRIES, Segment};
 use crate::context::StoreContext;
 use crate::db_keys;
 use crate::error::{BackfillError, StoreError};
-use crate::fault_injection::fail_point;
+use crate::fail_point;
 use crate::format::codec;
 use crate::kv::{Durability, Keyspace, KvStore, Op, Read};
 use crate::state::rows::DbRows;

@@ -16,7 +16,7 @@ use crate::data_dir::metadata::{self, Identity, Lock};
 use crate::data_dir::watermark::{self, Watermark};
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::{SnapshotError, StoreError};
-use crate::fault_injection::fail_point;
+use crate::fail_point;
 use crate::format::snapshot_file::{Chunk, SnapshotData, SnapshotInfo};
 use crate::kv::disk_space::DiskMonitor;
 use crate::kv::rocks::{Kind, Missing, RocksStore};

@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::process::{Signal, getpid, kill_process};
 
+/// A position at which a test can crash the process.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Failpoint {
+pub enum Failpoint {
     /// The databases of a new data directory exist, but `IDENTITY` does not.
     DirectoryHalfMade,
     /// The cluster ID has been written to `IDENTITY`.

@@ -20,7 +20,7 @@ use foldhash::fast::FixedState;
 use parking_lot::{Mutex, RwLock};
 
 use crate::error::DiskError;
-use crate::fault_injection::fail_point;
+use crate::fail_point;
 use crate::kv::{Backlog, Durability, Keyspace, KvStore, Op, Read, Record, RecordRef, Visitor};
 
 /// The buffer is written when it has this many bytes, which is about 1,500 calls. The next log

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use crate::context::StoreContext;
 use crate::db_keys;
 use crate::error::{DiskError, StoreError};
-use crate::fault_injection::fail_point;
+use crate::fail_point;
 use crate::format::codec;
 use crate::format::type_config::{Entry, LogId, Raft, Vote};
 use crate::kv::{self, Durability, Keyspace, KvStore, Op, Read};

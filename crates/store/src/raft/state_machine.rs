@@ -28,7 +28,7 @@ use crate::audit::history::History;
 use crate::context::StoreContext;
 use crate::db_keys;
 use crate::error::StoreError;
-use crate::fault_injection::fail_point;
+use crate::fail_point;
 use crate::format::codec;
 use crate::format::snapshot_file::{Snapshot, SnapshotData, SnapshotInfo};
 use crate::format::type_config::{

@@ -7,7 +7,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
-use crate::fault_injection::fail_point;
+use crate::fail_point;
 use crate::format::snapshot_file::{CHUNK_BYTES, Chunk, Snapshot, SnapshotData, SnapshotInfo};
 use crate::format::type_config::Raft;
 use crate::kv::{Keyspace, KvStore as _, Read};

@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use crate::audit::history::History;
 use crate::data_dir::DataDir;
 use crate::error::{SnapshotError, StoreError};
-use crate::fault_injection::fail_point;
+use crate::fail_point;
 use crate::format::codec;
 use crate::format::snapshot_file::{Chunk, SnapshotData};
 use crate::kv::write_buffer::Batch;

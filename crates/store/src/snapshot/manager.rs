@@ -13,7 +13,7 @@ use crate::blocking_executor::Executor;
 use crate::context::StoreContext;
 use crate::data_dir::SnapshotWriter;
 use crate::error::{SnapshotError, StoreError};
-use crate::fault_injection::fail_point;
+use crate::fail_point;
 use crate::format::snapshot_file::{Chunk, SnapshotData, SnapshotInfo};
 use crate::snapshot;
 use crate::snapshot::log_growth::LogGrowth;

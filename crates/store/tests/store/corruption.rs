@@ -7,7 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use haltgate_store::{EntryRange, Options, Store, StoreError, Vote};
+use haltgate_store::{Options, Store, StoreError, Vote};
+use haltgate_archive::EntryRange;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use tempfile::TempDir;
 

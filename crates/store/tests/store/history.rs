@@ -8,9 +8,8 @@
 use haltgate_audit::{Signer, seal};
 use haltgate_state_machine::Command;
 use haltgate_state_machine::command::{RecordRetention, RegisterKey, RetentionEvent};
-use haltgate_store::{
-    CrashSurvival, EntryRange, Location, ObjectStorage, Options, Segment, Store, StoreError,
-};
+use haltgate_store::{CrashSurvival, Options, Store, StoreError};
+use haltgate_archive::{EntryRange, Location, ObjectStorage, Segment};
 
 use crate::fixture::{Backend, apply, entries, entry_with_commands, reference_hash};
 use crate::snapshots::{build, install, transfer};

@@ -103,7 +103,7 @@ class Cluster(ThreeNodeCluster):
             check=False,
         )
 
-    def doctor(self, user: str = "admin") -> subprocess.CompletedProcess[str]:
+    def status_check(self, user: str = "admin") -> subprocess.CompletedProcess[str]:
         return self.shell("haltgate status check", user)
 
     def pending_call_url(self, tool: str, **params: Any) -> str:

@@ -293,7 +293,6 @@ def test_guard_is_shown_as_written_and_resolved_on_request(
     page.get_by_role("button", name="Show resolved").click()
     expect(page.get_by_text("[[rules]]")).to_be_visible()
     assert cluster.shell(f"haltgate guard show {scope}").stdout.endswith(text)
-    assert "[[rules]]" in cluster.shell(f"haltgate guard show {scope} --resolved").stdout
 
 
 def test_audit_page_filters_by_session_and_verifies_entries(

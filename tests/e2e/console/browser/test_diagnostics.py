@@ -101,4 +101,4 @@ def test_stop_page_shows_circuits_and_detectors(
     for text in "looping", "No check-in yet", "fraud":
         expect(page.get_by_text(text, exact=True)).to_be_visible()
     cluster.shell(f"{require} 10s")
-    until(lambda: "frad of org/acme/agent/other is overdue" in cluster.doctor().stdout)
+    until(lambda: "frad of org/acme/agent/other is overdue" in cluster.status_check().stdout)

@@ -23,7 +23,7 @@ def test_aborted_call_blocks_its_agent_until_it_is_reconciled(signed_in: OpenPag
         page.get_by_role("button", name="Abort this call").click()
         page.get_by_role("link", name="Review the unresolved calls.").click()
         assert pay("second")["reason"] == "unresolved_execution"
-        assert "bot-1 is blocked by a call" in cluster.doctor().stdout
+        assert "bot-1 is blocked by a call" in cluster.status_check().stdout
         assert (
             "haltgate session arguments show" in cluster.shell("haltgate session unresolved").stderr
         )

@@ -116,4 +116,4 @@ def test_ssrf_protection_blocks_private_addresses(receiver: Receiver) -> None:
         )
     ) as cluster:
         cluster.pending_call_url("pay")
-        until(lambda: "private address" in cluster.doctor().stdout)
+        until(lambda: "private address" in cluster.status_check().stdout)

@@ -5,9 +5,9 @@ use haltgate_audit::WitnessKey;
 use haltgate_audit_tools::checkpoint::{VerifiedCheckpoint, collect_signatures, fetch, fetch_cosigned};
 use haltgate_decision::hex;
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use crate::args::{Output, TakeCheckpoint};
-use crate::error::CliError;
 
 /// Fetches a checkpoint, has the witnesses sign it, prints it and updates the cache file.
 pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> {

@@ -1,12 +1,13 @@
 //! `haltgate audit report`: lists the audit entries that are evidence for a framework's controls.
 
 use haltgate_audit_tools::report::{self, Options};
-use haltgate_local_node::files::AtomicFile;
+use haltgate_connection::files::AtomicFile;
 use haltgate_terminal::output::outln;
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use crate::args::{Framework, Output, RemoteArgs, ReportAudit};
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 
 pub async fn run(args: ReportAudit, output: Output) -> Result<(), CliError> {
     if args.from.zip(args.to).is_some_and(|(from, to)| to <= from) {

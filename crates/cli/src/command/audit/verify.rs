@@ -1,9 +1,9 @@
 //! `haltgate audit verify`: verifies an export or an archive without contacting the cluster.
 
 use haltgate_audit_tools::verify::{self, Options};
+use haltgate_terminal::CliError;
 
 use crate::args::{Output, VerifyAudit};
-use crate::error::CliError;
 
 pub async fn run(args: VerifyAudit, output: Output) -> Result<(), CliError> {
     let options = Options {

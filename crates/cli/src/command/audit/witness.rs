@@ -2,9 +2,9 @@
 
 use haltgate_audit_tools::witness::{self, Options};
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use crate::args::{self, LatestWitnessed, Output, ServeWitness};
-use crate::error::CliError;
 
 pub async fn run(command: args::Witness, output: Output) -> Result<(), CliError> {
     match command {

@@ -1,15 +1,19 @@
 //! `haltgate cluster backup` and `haltgate cluster restore`.
 
-use haltgate_audit_tools::backup::{self, CreateOptions, LogAction, Manifest, OpenOptions, RestorableBackup};
+mod audit_log;
+mod transfer;
+
+use haltgate_local_node::config_error;
+use haltgate_audit_tools::backup_catalog::Manifest;
 use haltgate_decision::hex;
 use haltgate_server::Config;
-use haltgate_terminal::{output, progress};
+use haltgate_terminal::{output, progress, CliError};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use serde_json::json;
 
+use self::transfer::{LogAction, RestorableBackup};
 use crate::args::{self, Output};
-use crate::error::CliError;
 
 pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> {
     if args.local && args.remote.endpoints.len() != 1 {
@@ -19,13 +23,7 @@ pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> 
     let remote = args.remote.connect()?;
     // Make the files private even if the directory already exists and is not.
     umask(Mode::RWXG | Mode::RWXO);
-    let options = CreateOptions {
-        location: args.location,
-        keep: args.keep,
-        local: args.local,
-        state_only: args.state_only,
-    };
-    let created = Box::pin(backup::create(&remote, &options)).await?;
+    let created = Box::pin(transfer::create(&remote, &args)).await?;
     report(output, &created, None);
     Ok(())
 }
@@ -35,7 +33,7 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
     // checked first, because reading the backup can take minutes.
     let mut target = None;
     if let (Some(config), Some(justification)) = (&args.config, &args.reason) {
-        let config = Config::load(config)?;
+        let config = Config::load(config).map_err(config_error)?;
         haltgate_server::check_restore(&config, justification, &args.revoke)
             .await
             .map_err(CliError::failure)?;
@@ -49,18 +47,12 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
             })
         };
         output.list(
-            &Vec::from_iter(backup::list(&args.location).await?.iter().map(row)),
+            &Vec::from_iter(transfer::list(&args.location).await?.iter().map(row)),
             "name chain_id head_sequence digest",
         );
         return Ok(());
     }
-    let options = OpenOptions {
-        location: args.location,
-        name: args.backup,
-        digest: args.digest,
-        state_only: args.state_only,
-    };
-    let opened = Box::pin(backup::open(&options)).await?;
+    let opened = Box::pin(transfer::open(&args)).await?;
     let Some((config, justification)) = target else {
         report(output, &opened, None);
         return Ok(());

@@ -9,13 +9,14 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{self, UnixDatagram};
 use std::time::Duration;
 
+use haltgate_local_node::config_error;
 use haltgate_logging::LogFormat;
 use haltgate_server::Config;
 use haltgate_terminal::output;
 use tokio::time::timeout;
 
 use crate::args::{Probe, Server};
-use crate::error::CliError;
+use haltgate_terminal::CliError;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -24,7 +25,7 @@ pub async fn run(args: Server) -> Result<(), CliError> {
     if !args.check {
         haltgate_logging::capture_diagnostics(log_format);
     }
-    let config = Config::load(&args.config)?;
+    let config = Config::load(&args.config).map_err(config_error)?;
     if args.check {
         haltgate_server::check(&config).map_err(CliError::usage)?;
         output::outln!("{}: configuration is valid", args.config.display());
@@ -63,7 +64,7 @@ fn notify_service_manager() -> io::Result<()> {
 
 /// Requests `/readyz` or `/livez` from the local node and prints the response body.
 pub async fn probe(args: Probe) -> Result<(), CliError> {
-    let mut http = Config::load(&args.config)?.listen.http;
+    let mut http = Config::load(&args.config).map_err(config_error)?.listen.http;
     if http.ip().is_unspecified() {
         http.set_ip(IpAddr::V4(Ipv4Addr::LOCALHOST));
     }

@@ -1,6 +1,6 @@
 //! Prints the changes that `haltgate apply` makes.
 
-use haltgate_apply::diff::{Action, Change};
+use haltgate_planner::diff::{Action, Change};
 use haltgate_terminal::output::outln;
 use similar::TextDiff;
 

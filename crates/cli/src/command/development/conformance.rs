@@ -5,10 +5,10 @@
 
 use std::path::Path;
 
-use haltgate_terminal::input_file;
+use haltgate_terminal::{input_file, CliError};
 use haltgate_terminal::output::outln;
 
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 
 pub fn run(path: &Path) -> Result<(), CliError> {
     let outcomes =

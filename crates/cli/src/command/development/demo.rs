@@ -4,9 +4,9 @@ use haltgate_demo::console::{self, Access};
 use haltgate_demo::tour;
 use haltgate_terminal::output::{self, outln};
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use crate::args::Output;
-use crate::error::CliError;
 
 pub async fn run_tour() -> Result<(), CliError> {
     Ok(Box::pin(tour::run()).await?)

@@ -3,15 +3,17 @@
 
 use std::io::ErrorKind;
 
+use haltgate_local_node::config_error;
 use haltgate_server::Config;
 use haltgate_server::emergency_stop::{ControlCommand, send_command};
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use crate::args::{EmergencyStop, Output};
-use crate::error::{CliError, file_error};
+use crate::error::file_error;
 
 pub fn run(args: &EmergencyStop, output: Output) -> Result<(), CliError> {
-    let config = Config::load(&args.config)?;
+    let config = Config::load(&args.config).map_err(config_error)?;
     let command = match (args.lift, args.show) {
         (true, _) => ControlCommand::Lift,
         (false, true) => ControlCommand::Query,

@@ -1,14 +1,14 @@
 //! `haltgate dev`: runs a development node, and prints how to connect to it.
 
 use haltgate_local_node::dev_node::{self, AGENT, AGENT_ENV_FILE, DevNode, ORGANIZATION, client_credentials};
-use haltgate_local_node::files::ProcessFile;
-use haltgate_local_node::local_node::LocalNode;
+use haltgate_connection::files::ProcessFile;
+use haltgate_connection::local_node::LocalNode;
 use haltgate_local_node::loopback_console::LoopbackConsole;
 use haltgate_terminal::output::{self, outln};
 use serde_json::json;
+use haltgate_terminal::CliError;
 
 use crate::args::{DEV_DIR, Dev, Output};
-use crate::error::CliError;
 
 /// Runs the node. `selected_context` is the context that other commands use instead of this node.
 pub async fn run(args: Dev, selected_context: Option<String>, output: Output) -> Result<(), CliError> {

@@ -1,15 +1,15 @@
 //! `haltgate local-node`: controls the process of the local node.
 
-use haltgate_local_node::local_node;
-use haltgate_terminal::output;
+use haltgate_local_node::background_node;
+use haltgate_connection::local_node;
+use haltgate_terminal::{output, CliError};
 
 use crate::args::{LocalNode, Output};
-use crate::error::CliError;
 
 pub async fn run(command: LocalNode, output: Output) -> Result<(), CliError> {
     match command {
         LocalNode::Stop => stop(output).await,
-        LocalNode::Serve { dir, idle_timeout } => Ok(Box::pin(local_node::serve(&dir, idle_timeout)).await?),
+        LocalNode::Serve { dir, idle_timeout } => Box::pin(background_node::serve(&dir, idle_timeout)).await,
     }
 }
 

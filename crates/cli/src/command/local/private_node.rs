@@ -1,9 +1,9 @@
 //! `haltgate private-node`: runs the node that an SDK starts in local mode.
 
 use haltgate_local_node::private_node::{self, Options};
+use haltgate_terminal::CliError;
 
 use crate::args::PrivateNode;
-use crate::error::CliError;
 
 pub async fn run(args: PrivateNode) -> Result<(), CliError> {
     let options = Options {
@@ -11,5 +11,5 @@ pub async fn run(args: PrivateNode) -> Result<(), CliError> {
         console: args.console,
         memory_mib: args.memory_mib,
     };
-    Ok(Box::pin(private_node::run(options)).await?)
+    Box::pin(private_node::run(options)).await
 }

@@ -6,9 +6,9 @@ use haltgate_coding_agents::setup::{McpCatalog, pin_file};
 use haltgate_mcp::pins::{Pin, PinError};
 use haltgate_terminal::output::outln;
 use serde_json::{Value, json};
+use haltgate_terminal::CliError;
 
 use crate::args::Output;
-use crate::error::CliError;
 
 pub fn review(name: &str, output: Output) -> Result<(), CliError> {
     let pins = pin_file(name)?.read().map_err(pin_error)?;

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use haltgate_decision::Digest;
-use haltgate_local_node::agent_connection::variable;
+use haltgate_connection::agent_connection::variable;
 use serde_json::{Value, json};
 use toml_edit::{DocumentMut, Item, Table};
 

@@ -1,0 +1,391 @@
+//! `haltgate run`: runs a command whose model requests pass through a proxy in this process.
+//!
+//! The proxy puts every request into one run, which carries the budget and the rules as limits that
+//! were supplied at registration. The command receives the proxy's URLs in its environment, both as
+//! base URLs and as its HTTPS proxy, and keeps its own provider credentials. It owns the terminal
+//! and standard output, so while it runs, this crate prints only warnings about missing or inexact
+//! charges.
+//!
+//! A coding agent also gets Haltgate's hooks for the run. Hooks and MCP proxies find the run
+//! through its record, and use its session.
+//!
+//! Anything that differs between coding agents belongs in `coding-agents`.
+
+#![deny(missing_docs)]
+
+mod budget_stop;
+mod child;
+mod network;
+mod summary;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fmt;
+use std::fs::Permissions;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use haltgate_terminal::{CliError, ExitStatus, output};
+use haltgate_proxy::{StartError, Proxy, Relay, SingleRun, Totals, TotalsHandle};
+use haltgate_client::remote::{
+    APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, PROXY_CERT_VARIABLE, PROXY_KEY_VARIABLE,
+};
+use haltgate_client::{Client, Credentials, attempt_token};
+use haltgate_decision::NanoUsd;
+use haltgate_connection::agent_connection::{
+    AgentConnection, Announcement, EnclosingRun, RunRecord, is_agent, variable,
+};
+use haltgate_protocol::proto::shackle::v1 as sp;
+use tempfile::TempDir;
+use tokio::process::Command;
+use tokio::sync::oneshot;
+use tonic::{Code, Status};
+use haltgate_coding_agents::launch_plan::{self, LaunchPlan};
+use haltgate_coding_agents::single_evaluation;
+use haltgate_coding_agents::base_urls::{self, Upstreams};
+
+use self::budget_stop::RetryDetector;
+use self::child::Signals;
+use self::summary::Warnings;
+
+/// How long requests may continue after the command has exited. Only processes that it left behind
+/// can still be waiting for them.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that the last usage reports have after a signal. Users often press Ctrl+C repeatedly.
+const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(3);
+/// The length at which the program's name is truncated in the session's metadata.
+const PROGRAM_CHARS_MAX: usize = 64;
+/// The length at which the program and the directory are truncated in the default name of a run.
+const NAME_PART_CHARS_MAX: usize = 40;
+/// How often the totals are checked while the command runs.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The options of [`run`].
+pub struct Options {
+    /// The budget and the rules of the run.
+    pub limits: sp::GuardConfig,
+    /// The name of the run. The default is a new name that starts with the command and the
+    /// directory.
+    pub name: Option<String>,
+    /// Whether to use the local node, even if there is a login or a configured cluster.
+    pub local: bool,
+    /// Whether to only meter model calls, without adding hooks or checking tool calls.
+    pub no_tool_checks: bool,
+    /// Whether to act as the command's HTTPS proxy, and meter its requests to the providers' hosts.
+    pub intercepts: bool,
+    /// The price of a request that cannot be metered, by a pattern for its path at the provider.
+    pub fixed_prices: BTreeMap<String, NanoUsd>,
+    /// The output limit that is added to a request that has none.
+    pub default_max_output_tokens: u64,
+    /// The command and its arguments.
+    pub command: Vec<OsString>,
+}
+
+// The command is left out, because it can contain a prompt or a key.
+impl fmt::Debug for Options {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("Options")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Runs the command. Returns only if it could not be started or a budget has stopped its work, and
+/// otherwise exits as it did.
+pub async fn run(options: Options) -> Result<(), CliError> {
+    let limits = options.limits;
+    let budget = limits
+        .budget_usd
+        .map(|usd| haltgate_protocol::money::dollars("budget_usd", usd));
+    let budget = budget.transpose().map_err(CliError::usage)?;
+    let mut connection = match options.local {
+        true => AgentConnection::connect(None, None).await?,
+        false => AgentConnection::open_for_run().await?,
+    };
+    let login_url = connection.login()?.map(|login| login.url);
+    if let Some(url) = &login_url {
+        output::note(&format!("using your login for {url}"));
+    }
+    let (client, is_local) = (connection.client.clone(), connection.is_local());
+    let dir = std::env::current_dir().unwrap_or_default();
+    let registration = sp::RegisterRequest {
+        session_key: options
+            .name
+            .clone()
+            .unwrap_or_else(|| default_name(&options.command, &dir)),
+        framework: "haltgate-run".to_owned(),
+        // The arguments are not recorded, because they can contain a prompt or a key.
+        metadata: [("program".to_owned(), program_name(&options.command))].into(),
+        limits: Some(limits),
+        ..sp::RegisterRequest::default()
+    };
+
+    let mut upstreams = Upstreams::new(options.intercepts);
+    let (central_url, relay) = central_proxy(&connection)?.unzip();
+    let placeholders = central_url.map(|url| upstreams.add_placeholder_keys(&url, &dir));
+    let mut redirects = base_urls::redirects(&mut upstreams, &dir);
+    redirects.extend(launch_plan::agent_redirects(&mut upstreams));
+    base_urls::warn_about_unmetered_variables(&upstreams, &dir);
+    let LaunchPlan { mut agent, others } = LaunchPlan::prepare(&options.command, &mut upstreams)?;
+    // A run on a cluster also works without a writable home directory. It then has no record, and
+    // hooks cannot find it.
+    let record = connection.record_run(&registration.session_key).ok();
+    if let Some(agent) = agent.as_mut().filter(|_| !options.no_tool_checks) {
+        connection.ensure_guard().await?;
+        match record {
+            Some(_) => agent.add_hooks(&options.command, &dir)?,
+            None => {
+                output::note("hooks need a writable state directory, so the LLM proxy checks the tool calls")
+            }
+        }
+    }
+    let config = haltgate_proxy::Config {
+        listen: (Ipv4Addr::LOCALHOST, 0).into(),
+        upstreams: upstreams.into_list(),
+        check_tool_calls: !options.no_tool_checks,
+        default_max_output_tokens: options.default_max_output_tokens,
+        shutdown_timeout: SHUTDOWN_TIMEOUT,
+        ..haltgate_proxy::Config::default()
+    };
+    let path_secret = attempt_token().replace('-', "");
+    let single_run = SingleRun {
+        path_secret: path_secret.clone(),
+        registration: registration.clone(),
+        project_dir: dir.to_str().unwrap_or_default().to_owned(),
+        delegation: record
+            .as_ref()
+            .map(|record| single_evaluation::delegation(record, dir.clone())),
+        intercepts: options.intercepts,
+        fixed_prices: options.fixed_prices,
+        relay: relay.map(|relay| single_evaluation::with_hook_suffix(relay, record.as_ref())),
+    };
+    let proxy = Proxy::bind(config, client.clone(), Some(single_run)).await;
+    let proxy = proxy.map_err(proxy_error)?;
+
+    let mut words = options.command;
+    let mut variables = Vec::from_iter(redirects.iter().map(|redirect| redirect.resolve(&proxy)));
+    variables.extend(placeholders.into_iter().flatten());
+    if options.intercepts {
+        network::warn_about_replaced_node_options(&program_name(&words), &dir);
+    }
+    let files = private_directory().map_err(temporary_files_error)?;
+    let network = network::variables(proxy.https_proxy().as_ref(), files.path(), &variable);
+    variables.extend(network.map_err(temporary_files_error)?);
+    variables.push((
+        base_urls::PROXY_URL_VARIABLE,
+        format!("{}/{path_secret}", proxy.origin()),
+    ));
+    variables.extend(record.as_ref().map(RunRecord::variable));
+    let mut warnings = Warnings::new(agent.is_some() && output::is_interactive());
+    if let Some(agent) = agent {
+        agent.configure(&proxy, files.path(), &mut words, &mut variables)?;
+    }
+    variables.extend(others.into_iter().map(|resolve| resolve(&proxy)));
+    let mut command = command(&words, variables);
+
+    // Register now, so that the command does not start if its limits cannot be enforced.
+    let session = client.register_request(registration.clone()).await;
+    let session = session.map_err(|status| registration_error(status, is_local))?;
+    connection.keep_node_running();
+    let (totals, (stop, stopped)) = (proxy.totals(), oneshot::channel::<()>());
+    let serving = tokio::spawn(proxy.serve(async { drop(stopped.await) }));
+    let mut signals = Signals::listen().map_err(CliError::failure)?;
+    let retries = watch(&totals, record.as_ref(), &mut warnings, is_local);
+    let result = child::run(&mut command, &mut signals, retries).await;
+    let announcements = read_record(record.as_ref());
+    drop((stop, files, record));
+    let finish = async {
+        let _ = serving.await;
+        end_session(&client, registration, totals.get().relayed > 0).await
+    };
+    let interrupted = async {
+        signals.next().await;
+        tokio::time::sleep(REPORT_GRACE_PERIOD).await;
+    };
+    let session_spend = tokio::select! {
+        spent = finish => spent,
+        () = interrupted => None,
+    };
+    match result {
+        Ok(status) => {
+            let totals = with_hook_denials(totals.get(), announcements);
+            warnings.about_connections(&totals);
+            summary::print(
+                &totals,
+                session_spend,
+                budget,
+                &session.session_id,
+                is_local,
+                login_url.is_some(),
+            );
+            match status {
+                None => Err(CliError::new(ExitStatus::BudgetReached, "the command was ended, because it kept retrying after it had reached the budget")),
+                Some(status) if status.signal().is_none() && budget_stop::has_stopped_work(&totals) => {
+                    Err(CliError::new(ExitStatus::BudgetReached, "the budget did not cover all of the command's work"))
+                }
+                Some(status) => child::exit_like(status),
+            }
+        }
+        Err(error) => {
+            let (program, kind) = (command.as_std().get_program(), error.kind());
+            output::error(&CliError::failure(format!("cannot run {}: {error}", program.display())));
+            child::exit_not_started(kind)
+        }
+    }
+}
+
+/// Returns the URL of the proxy that the connection's login names, and a relay to it. A nested run
+/// has none, because its requests must pass through the outer run.
+fn central_proxy(connection: &AgentConnection) -> Result<Option<(String, Relay)>, CliError> {
+    if variable(base_urls::PROXY_URL_VARIABLE).is_none()
+        && let Some(login) = connection.login()?
+        && let Some(url) = &login.proxy_url
+    {
+        let relay = Relay::new(url, login.ca.as_deref(), login.agent_key_source());
+        return Ok(Some((url.clone(), relay.map_err(proxy_error)?)));
+    }
+    Ok(None)
+}
+
+/// Prints warnings as their causes occur. Returns if a non-interactive command keeps
+/// retrying after it has reached a budget.
+async fn watch(totals: &TotalsHandle, record: Option<&RunRecord>, warnings: &mut Warnings, is_local: bool) {
+    let (mut detector, may_end) = (RetryDetector::default(), !output::is_interactive());
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let totals = totals.get();
+        warnings.about_charges(&totals, is_local);
+        warnings.about_connections(&totals);
+        warnings.about_unknown_hosts(&totals);
+        if may_end
+            && detector.is_retrying(totals.refusals_in_a_row, Instant::now())
+            && budget_stop::has_stopped_work(&with_hook_denials(totals, read_record(record)))
+        {
+            return;
+        }
+    }
+}
+
+fn read_record(record: Option<&RunRecord>) -> Option<EnclosingRun> {
+    EnclosingRun::read(record?.path())
+}
+
+/// Adds the denials that the run's hooks have announced to those of the LLM proxy.
+fn with_hook_denials(mut totals: Totals, run: Option<EnclosingRun>) -> Totals {
+    for announcement in run.into_iter().flat_map(|run| run.announcements) {
+        if let Announcement::Denial { tool, reason } = announcement {
+            *totals.denials.entry((tool, reason)).or_default() += 1;
+        }
+    }
+    totals
+}
+
+/// Creates the directory for the run's files. The settings of a coding agent can contain a key.
+fn private_directory() -> std::io::Result<TempDir> {
+    let private = Permissions::from_mode(0o700);
+    tempfile::Builder::new()
+        .prefix("haltgate-run-")
+        .permissions(private)
+        .tempdir()
+}
+
+fn proxy_error(error: StartError) -> CliError {
+    let hint = match error {
+        StartError::UnsupportedProxy(_) => "set HTTPS_PROXY to an http:// URL, or pass --no-intercept",
+        _ => "check the base URL variables, such as OPENAI_BASE_URL",
+    };
+    CliError::usage(error).with_hint(hint)
+}
+
+fn temporary_files_error(error: std::io::Error) -> CliError {
+    CliError::failure(format!("cannot write the temporary files of the run: {error}"))
+        .with_hint("set TMPDIR to a writable directory")
+}
+
+fn registration_error(status: Status, is_local: bool) -> CliError {
+    let code = status.code();
+    let field = haltgate_client::error_detail(&status).unwrap_or_default().field;
+    let is_price =
+        ["limits.model_prices", "limits.other_models", "limits.tool_prices"].contains(&field.as_str());
+    let error = CliError::from(status).context("cannot start the run");
+    match code {
+        Code::InvalidArgument if is_local && is_price => error.with_hint(
+            "move the prices to their own file, and set them for all runs with \
+             `haltgate --context local guard set org/local FILE`",
+        ),
+        Code::InvalidArgument | Code::FailedPrecondition | Code::ResourceExhausted => error,
+        _ => error.with_hint("check that the cluster is running, and your login or the HALTGATE_* variables"),
+    }
+}
+
+/// Builds the command. It inherits the environment, except for a certificate that is not an agent's.
+fn command(words: &[OsString], variables: Vec<(&str, String)>) -> Command {
+    let mut words = words.iter();
+    let mut command = Command::new(words.next().cloned().unwrap_or_default());
+    command.args(words).envs(variables);
+    command
+        .env_remove(APPROVER_CERT_VARIABLE)
+        .env_remove(APPROVER_KEY_VARIABLE)
+        .env_remove(PROXY_CERT_VARIABLE)
+        .env_remove(PROXY_KEY_VARIABLE);
+    let certificate = Credentials {
+        ca: PathBuf::new(),
+        cert: variable("HALTGATE_CERT").unwrap_or_default().into(),
+        key: PathBuf::new(),
+    };
+    if !is_agent(&certificate) {
+        for name in ["HALTGATE_CERT", "HALTGATE_KEY", "HALTGATE_ENDPOINTS"] {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+/// Returns a name such as `aider-shop-3f9a2c1e77b0`. Runs with the same name share a budget, so it
+/// ends with a random part.
+fn default_name(words: &[OsString], dir: &Path) -> String {
+    let (program, token) = (program_name(words), attempt_token());
+    let dir = dir.file_name().unwrap_or_default().to_string_lossy();
+    let random = token.rsplit('-').next().unwrap_or_default();
+    let parts = [program.as_str(), &dir, random].map(|part| {
+        let plain = part
+            .chars()
+            .filter(|c| c.is_ascii_alphanumeric() || "-_.".contains(*c));
+        String::from_iter(plain.take(NAME_PART_CHARS_MAX))
+    });
+    Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join("-")
+}
+
+fn program_name(words: &[OsString]) -> String {
+    let name = words.first().and_then(|program| Path::new(program).file_name());
+    let name = name.unwrap_or_default().to_string_lossy();
+    name.chars()
+        .filter(char::is_ascii_graphic)
+        .take(PROGRAM_CHARS_MAX)
+        .collect()
+}
+
+/// Ends the run's latest session. If that fails, the session expires later. With `reads_spend`, it
+/// returns the spend of the session, which includes the charges of a central proxy.
+async fn end_session(
+    client: &Client,
+    registration: sp::RegisterRequest,
+    reads_spend: bool,
+) -> Option<NanoUsd> {
+    let lookup = sp::RegisterRequest {
+        session_key: registration.session_key,
+        lookup_only: true,
+        ..sp::RegisterRequest::default()
+    };
+    let session = client.register_request(lookup).await.ok()?.session_id;
+    let state = match reads_spend {
+        true => client.session_state(&session).await.ok(),
+        false => None,
+    };
+    let _ = client.end_session(&session).await;
+    haltgate_protocol::money::dollars("budget_spent_usd", state?.budget_spent_usd).ok()
+}
