@@ -230,7 +230,7 @@ def restore_disk_limit() -> None:
 
 def expiring_certificate() -> None:
     """Gives node 3 a certificate that expires in three days, and then one that it cannot load."""
-    run(f"haltgate access pki issue node/3 --dir {cluster_dir} --name node-3 --host 127.0.0.1 --days 3 --force")
+    run(f"haltgate access pki issue node/3 --dir {cluster_dir} --name node-3 --host 127.0.0.1 --ttl 3d --force")
     wait_until("the node has loaded the certificate", 60, lambda: has_result(ALERTS["HaltgateCertificateExpiring"]["expr"]))
     (cluster_dir / "node-3.crt").write_text((cluster_dir / "ca.crt").read_text())
 

@@ -14,7 +14,6 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from string import Template
 from typing import Any
 
 from support.mcp_server import HttpServer, Message
@@ -176,28 +175,13 @@ class WrappedServer(Proxy):
     def _command(self, *options: str) -> list[str]:
         settings = json.loads(Path(self.home.env["HOME"], ".claude.json").read_text())
         server = settings["mcpServers"][self.name]
-        variables = [f"{name}={value}" for name, value in server.get("env", {}).items()]
-        variables = [Template(variable).substitute(self.home.env) for variable in variables]
-        return ["env", *variables, server["command"], *server["args"]]
+        return [server["command"], *server["args"]]
 
     def _connect(self) -> None:
         super()._connect()
         client = {"name": "test", "version": "1"}
         self.request("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
         self.write('{"jsonrpc": "2.0", "method": "notifications/initialized"}')
-
-
-class RemoteProxy(Proxy):
-    """Uses stdio for the client and HTTP for the server."""
-
-    def _command(self, *options: str) -> list[str]:
-        self.server = HttpServer(self.directory)
-        variable = "HALTGATE_MCP_SERVER=" + json.dumps({"url": self.server.url})
-        return ["env", variable, BINARY, "mcp", "--name", self.name, *options]
-
-    def close(self) -> None:
-        super().close()
-        self.server.close()
 
 
 class HttpProxy(Proxy):

@@ -110,9 +110,6 @@ class HttpServer(ThreadingHTTPServer):
         self.headers: list[dict[str, str]] = []
         self.status = 200
         """Any other status makes the server reject all requests."""
-        self.session = "session-1"
-        """Changing this makes the first session expire."""
-        self.offers_oauth = False
         self.deferred = ""
         """The response that a resumed stream delivers."""
         self.disconnected = threading.Event()
@@ -132,8 +129,6 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["content-length"]))
         if self.server.status != 200:
             return self.reply(self.server.status, "text/plain", "rejected")
-        if self.headers["mcp-session-id"] == "session-1" != self.server.session:
-            return self.reply(404, "text/plain", "expired")
         if self.headers["mcp-session-id"] == "unknown" and b"tools/call" in body:
             error = {"jsonrpc": "2.0", "id": None, "error": {"code": -32001, "message": "unknown"}}
             return self.reply(404, "application/json", json.dumps(error))
@@ -152,14 +147,12 @@ class Handler(BaseHTTPRequestHandler):
             self.server.disconnected.set()
 
     def do_GET(self) -> None:
-        if self.server.offers_oauth and self.path == "/.well-known/oauth-protected-resource":
-            return self.reply(200, "application/json", '{"authorization_servers": ["https://a"]}')
         self.reply(200, "text/event-stream", f"id: 2\ndata: {self.server.deferred}\n\n")
 
     def reply(self, status: int, content_type: str, body: str) -> None:
         self.send_response(status)
         self.send_header("content-type", content_type)
-        self.send_header("mcp-session-id", self.server.session)
+        self.send_header("mcp-session-id", "session-1")
         if status == 401:
             self.send_header("www-authenticate", "Bearer")
         self.end_headers()

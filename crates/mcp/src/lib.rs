@@ -15,7 +15,6 @@
 #![deny(missing_docs)]
 
 mod call;
-pub mod catalog_draft;
 mod continuations;
 pub mod http;
 mod id_scanner;

@@ -5,13 +5,13 @@
 
 mod lines;
 mod listing;
-mod remote;
 mod server;
 mod server_process;
 
 use std::collections::HashMap;
 use std::io;
 use std::pin::pin;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -23,9 +23,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::lines::Line;
-pub use self::listing::{PinToolsError, ProbeError};
-pub use self::remote::RemoteServer;
-pub use self::server::Endpoint;
+pub use self::listing::PinToolsError;
+pub use self::server::ServerCommand;
 use crate::call::Call;
 use crate::json_rpc::{self, INTERNAL_ERROR, Id};
 use crate::message::{Action, ClientMessage, LIST_TOOLS, REQUESTS_MAX, Rejection, ServerMessage};
@@ -52,7 +51,7 @@ pub enum StdioError {
     Exited(String),
 }
 
-/// Connects to the server, and serves the client on this process's standard streams until the
+/// Starts the server, and serves the client on this process's standard streams until the
 /// client closes them or `shutdown` completes.
 ///
 /// # Errors
@@ -60,11 +59,11 @@ pub enum StdioError {
 /// as it would restart the server.
 pub async fn serve(
     proxy: Arc<Proxy>,
-    endpoint: &Endpoint,
+    command: &ServerCommand,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), StdioError> {
-    let (mut server, to_server, output) = endpoint
-        .open(Some(Arc::clone(&proxy)))
+    let (mut server, to_server, output) = command
+        .start(Stdio::inherit())
         .map_err(StdioError::Start)?;
     let (to_client, client_writer) = lines::write(io::stdout());
     let relay = Arc::new(Relay {

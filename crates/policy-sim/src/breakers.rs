@@ -1,7 +1,7 @@
 //! Runs only the circuit breakers over a recorded session. They detect repeated identical calls
 //! (rule R6 in the specification) and other signs of a loop (rule Q6).
 //!
-//! `haltgate guard simulate-breakers` uses this to try breaker settings on past traffic. The
+//! `haltgate-bench breakers` uses this to try breaker settings on past traffic. The
 //! simulation uses the same code as the state machine's handler for real calls.
 //!
 //! A [guard](haltgate_state_machine::Guard) includes the breaker settings.

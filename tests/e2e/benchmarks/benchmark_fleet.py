@@ -52,7 +52,7 @@ SIMULATED, SDK, OTHER = "Simulated agents", "Python SDK", "Second organization"
 
 
 class Event(NamedTuple):
-    """An operation of an agent. crates/bench/src/bin/fleet/event.rs describes the fields."""
+    """An operation of an agent. tests/bench/src/fleet/event.rs describes the fields."""
 
     group: str
     kind: str
@@ -112,8 +112,8 @@ def parse_options() -> argparse.Namespace:
         )
     parser.add_argument(
         "--generator",
-        default=Path(BINARY).with_name("fleet"),
-        help="the program `fleet` (default: next to HALTGATE_BIN)",
+        default=Path(BINARY).with_name("haltgate-bench"),
+        help="the program `haltgate-bench` (default: next to HALTGATE_BIN)",
     )
     options = parser.parse_args()
     if any(isinstance(value, int) and value < 1 for value in vars(options).values()):
@@ -238,7 +238,7 @@ class LoadProcess:
         path = cluster.directory / f"events-{index}.jsonl"
         with path.open("wb") as output:
             self.process = subprocess.Popen(
-                [options.generator, *flags, *cluster.https],
+                [options.generator, "fleet", *flags, *cluster.https],
                 env={"HALTGATE_API_KEY": cluster.api_key},
                 stdin=subprocess.PIPE,
                 stdout=output,

@@ -49,13 +49,9 @@ def test_schemathesis_finds_no_violations(dev_node: DevNode, tmp_path: Path) -> 
     assert not process.returncode, process.stdout
 
 
-def test_served_printed_and_committed_documents_are_equal(dev_node: DevNode) -> None:
+def test_served_and_committed_documents_are_equal(dev_node: DevNode) -> None:
     committed = json.loads((ROOT / "docs/openapi.json").read_text())
-    assert (
-        dev_node.request("/v1/openapi.json").body
-        == committed
-        == json.loads(subprocess.check_output([dev_node.binary, "openapi"]))
-    )
+    assert dev_node.request("/v1/openapi.json").body == committed
 
 
 def test_errors_are_problem_documents_with_a_help_page(dev_node: DevNode) -> None:

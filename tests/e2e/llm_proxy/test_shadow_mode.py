@@ -165,14 +165,16 @@ def test_operator_sees_what_would_have_been_blocked(
     assert ", 0 differences" in subprocess.check_output(verify, cwd=tmp_path, text=True)
 
 
-def test_only_turning_it_on_is_less_strict(agent: Agent) -> None:
-    def less_strict(switch: str) -> list[str]:
-        preview = agent.node.cli("guard", "shadow", switch, agent.scope, "--dry-run")
+def test_only_turning_it_on_is_less_strict(agent: Agent, tmp_path: Path) -> None:
+    def less_strict(guard: str) -> list[str]:
+        file = tmp_path / "guard.toml"
+        file.write_text(guard)
+        preview = agent.node.cli("guard", "set", agent.scope, str(file), "--dry-run")
         return [change["key"] for change in preview["changes"] if change["less_strict"]]
 
-    assert less_strict("off") == []
+    assert less_strict(GUARD) == []
     agent.node.cli("guard", "shadow", "off", agent.scope)
-    assert "mode (cluster)" in less_strict("on")
+    assert "mode (cluster)" in less_strict('mode = "shadow"' + GUARD)
 
 
 @pytest.mark.parametrize("command", ["shadow", "set", "apply"])

@@ -121,7 +121,7 @@ def use_typescript_client(home: Home, mode: str, target: list[str]) -> dict[str,
 
 
 @pytest.mark.parametrize("use_client", [use_python_client, use_typescript_client])
-@pytest.mark.parametrize("transport", ["stdio", "http", "stdio-to-http"])
+@pytest.mark.parametrize("transport", ["stdio", "http"])
 @pytest.mark.parametrize(("mode", "revision"), [("auto", "2026-07-28"), ("legacy", "2025-11-25")])
 def test_official_client_works_through_the_proxy(
     home: Home, stack: ExitStack, use_client: Any, transport: str, mode: str, revision: str
@@ -131,9 +131,6 @@ def test_official_client_works_through_the_proxy(
     server = [sys.executable, str(HERE / "mcp_sdk_server.py"), str(log)]
     if transport == "stdio":
         target = [*PROXY, "--", *server]
-    elif transport == "stdio-to-http":
-        settings = json.dumps({"url": start_server(stack, *server, "{port}")})
-        target = ["env", f"HALTGATE_MCP_SERVER={settings}", *PROXY]
     else:
         target = [start_proxy(stack, home, start_server(stack, *server, "{port}"))]
     with ThreadPoolExecutor() as executor:

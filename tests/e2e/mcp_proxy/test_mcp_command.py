@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.mcp_harness import TIMEOUT, Home, HttpProxy, Proxy, RemoteProxy, is_error, text
+from support.mcp_harness import TIMEOUT, Home, HttpProxy, Proxy, is_error, text
 from support.paths import BINARY
 from support.polling import until
 from support.terminal import Terminal
@@ -518,33 +518,3 @@ def test_http_stream_is_resumed_or_closed_on_behalf_of_the_client(launch: Start)
     response = proxy.post(ECHO.replace("echo", "hang"), {"connection": "close"})
     response.close()
     assert proxy.server.disconnected.wait(TIMEOUT)
-
-
-def test_remote_server_survives_expired_session_and_closed_stream(launch: Start) -> None:
-    proxy = launch(RemoteProxy)
-    proxy.request("initialize")
-    assert is_error(proxy.call("forbidden"))
-    assert text(proxy.call("poll", a=1)) == '{"a": 1}'
-    proxy.server.session = "session-2"
-    assert text(proxy.call("announce")) == "done"
-    assert proxy.notification()["method"] == "notifications/tools/list_changed"
-    assert proxy.server.headers[-1]["mcp-session-id"] == "session-2"
-    assert [call["name"] for call in proxy.received()] == ["poll", "announce"]
-
-
-def test_remote_server_gets_routing_headers(launch: Start) -> None:
-    proxy = launch(RemoteProxy)
-    proxy.request("tools/call", name="echo", arguments={"region": "eu"}, _meta=META)
-    expected = {"mcp-method": "tools/call", "mcp-name": "echo", "mcp-param-region": "eu"}
-    assert expected.items() <= proxy.server.headers[-1].items()
-
-
-def test_halt_cancels_a_call_to_a_remote_server(launch: Start, home: Home) -> None:
-    proxy = launch(RemoteProxy)
-    proxy.request("initialize")
-    request = proxy.send("tools/call", name="hang")
-    until(proxy.received)
-    with home.halt():
-        assert "stopped the call" in text(proxy.response(request))
-    assert proxy.server.disconnected.wait(TIMEOUT)
-    until(lambda: proxy.received("notifications/cancelled"))

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import tomllib
 from support.cluster import DevNode
 from support.mcp_harness import SERVER, Home, WrappedServer, is_error, text
 from support.mcp_server import HttpServer
@@ -96,46 +95,19 @@ def test_servers_are_wrapped_once_and_unwrapped(home: Home, tmp_path: Path, agen
 
 
 @pytest.mark.parametrize("agent", REMOTE_SETTINGS)
-def test_remote_server_is_wrapped_and_restored(
+def test_remote_server_is_neither_wrapped_nor_contacted(
     home: Home, remote: HttpServer, tmp_path: Path, agent: str
 ) -> None:
-    def parse(settings: str) -> Any:
-        parsed = tomllib.loads(settings) if agent == "codex" else json.loads(settings)
-        return next(value["crm"] for key, value in parsed.items() if key.startswith("mcp"))
-
     original = REMOTE_SETTINGS[agent].replace("HEADERS", HEADERS)
     original = original.replace("URL", f'"{remote.url}?key=SECRET-3"')
     file, home.env["TOKEN"] = tmp_path / SETTINGS[agent][0], 'SECRET-1"'
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(original)
-    assert "crm (unless it needs OAuth)" in setup(home, agent, "--dry-run")
+    output = setup(home, agent)
+    assert "crm: not wrapped (it is a remote server)" in output
+    assert "SECRET" not in output
+    assert "--name=crm" not in file.read_text()
     assert remote.headers == []
-
-    output = setup(home, agent, "--preset=team")
-    assert "crm: wrapped. Read-only tools: look." in output
-    wrapped = parse(file.read_text())
-    assert "SECRET" not in f"{output} {wrapped['command']} {wrapped.get('args')}"
-    assert "SECRET-1" not in file.read_text()
-    assert "+++" not in setup(home, agent)
-    if agent == "claude-code":
-        with closing(WrappedServer(home, tmp_path, name="crm")) as server:
-            assert not is_error(server.call("look")) and is_error(server.call("drop"))
-    sent = {(headers["authorization"], headers["x-key"]) for headers in remote.headers}
-    assert sent == {('Bearer SECRET-1"', "SECRET-2")}
-
-    file.write_text(file.read_text().replace("SECRET-2", "SECRET-4"))
-    assert "SECRET" not in setup(home, agent, "--undo")
-    assert parse(file.read_text()) == parse(original.replace("SECRET-2", "SECRET-4"))
-
-
-def test_remote_server_stays_unwrapped_if_the_proxy_cannot_use_it(
-    home: Home, remote: HttpServer, tmp_path: Path
-) -> None:
-    original = configure(tmp_path / ".claude.json", crm={"type": "http", "url": remote.url})
-    for status, reason in (401, "needs OAuth"), (200, "needs OAuth"), (405, "did not answer"):
-        remote.status, remote.offers_oauth = status, status == 200
-        assert f"crm: not wrapped (it {reason}" in setup(home, "claude-code")
-        assert (tmp_path / ".claude.json").read_text() == original
 
 
 def test_administrator_of_a_cluster_can_apply_the_catalog(home: Home, tmp_path: Path) -> None:
@@ -163,7 +135,7 @@ def test_remote_disabled_and_project_servers_are_not_started(home: Home, tmp_pat
     )
     shared = configure(home.project / ".mcp.json", shared=scripted(tmp_path))
     output = setup(home, "claude-code")
-    assert output.count("OAuth). The hooks still check its calls.") == 2
+    assert output.count("remote server). The hooks still check its calls.") == 2
     assert "--mcp all" in output
     assert (tmp_path / ".claude.json").read_text() == original
     assert not (tmp_path / "received").exists()

@@ -1,4 +1,4 @@
-//! Sends HTTP requests to a server and reads its responses, for both transports.
+//! Sends HTTP requests to a server and reads its responses.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;

@@ -88,18 +88,6 @@ pub fn check_routing(headers: &HeaderMap, message: &ClientMessage) -> Option<Str
     })
 }
 
-/// Returns the standard headers for a message of revision 2026-07-28.
-pub fn routing(message: &ClientMessage) -> HeaderMap {
-    let task = (NAME, message.params()["taskId"].as_string());
-    let mut headers = HeaderMap::new();
-    for (name, value) in std::iter::once(task).chain(routing_values(message)) {
-        if let Some(value) = value.as_deref().and_then(encode) {
-            headers.insert(name, value);
-        }
-    }
-    headers
-}
-
 fn routing_values(message: &ClientMessage) -> [(&'static str, Option<String>); 3] {
     [
         (METHOD, message.json["method"].as_string()),

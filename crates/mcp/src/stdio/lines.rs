@@ -12,7 +12,7 @@ use crate::id_scanner::IdScanner;
 use crate::message::MESSAGE_BYTES_MAX;
 
 /// The number of messages that may wait to be written.
-pub const QUEUE_LENGTH: usize = 64;
+const QUEUE_LENGTH: usize = 64;
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// A line that is not blank, or the scanned ID of a line that was too long to keep.

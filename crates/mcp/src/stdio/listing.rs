@@ -1,6 +1,7 @@
 //! Lists the tools of a server for `haltgate setup`, which has no MCP client.
 
 use std::io;
+use std::process::Stdio;
 use std::time::Duration;
 
 use haltgate_model_api::Json;
@@ -8,7 +9,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
 use super::lines::Line;
-use super::server::Endpoint;
+use super::server::ServerCommand;
 use crate::json_rpc::{self, Id, METHOD_NOT_FOUND};
 use crate::message::{CAPABILITIES_KEY, CLIENT_INFO_KEY, LIST_TOOLS, ServerMessage, VERSION_KEY};
 use crate::pins::{Definition, PinError, PinFile};
@@ -18,18 +19,6 @@ use crate::transport::ExchangeError;
 
 /// A launcher such as `npx` may have to download the server first.
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The reason why the proxy cannot use a remote server. It omits the server's response, which can
-/// repeat a secret from the URL.
-#[derive(Debug, thiserror::Error)]
-pub enum ProbeError {
-    /// The configured headers are not enough to authenticate.
-    #[error("it needs OAuth or a valid token")]
-    Unauthorized,
-    /// The server is unreachable, or uses another transport.
-    #[error("it did not answer over streamable HTTP")]
-    NoAnswer,
-}
 
 /// The reason why a server's tools were not pinned. The text consists of whole sentences.
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +34,7 @@ pub enum PinToolsError {
     Pins(#[from] PinError),
 }
 
-impl Endpoint {
+impl ServerCommand {
     /// Lists the server's tools, and compares them with their pins. Returns the names of the tools
     /// that need a review.
     ///
@@ -55,23 +44,8 @@ impl Endpoint {
         Ok(pins.compare(&self.list_tools().await?, true)?)
     }
 
-    /// Checks that the proxy can use a remote server. A local server is not started.
-    ///
-    /// # Errors
-    /// Fails if the server needs OAuth or does not list its tools.
-    pub async fn probe(&self) -> Result<(), ProbeError> {
-        let Self::Remote(server) = self else {
-            return Ok(());
-        };
-        let listed = self.list_tools().await;
-        if server.needs_oauth().await {
-            return Err(ProbeError::Unauthorized);
-        }
-        listed.map(drop).map_err(|_| ProbeError::NoAnswer)
-    }
-
     async fn list_tools(&self) -> Result<Vec<Definition>, PinToolsError> {
-        let (mut server, to_server, from_server) = self.open(None)?;
+        let (mut server, to_server, from_server) = self.start(Stdio::null())?;
         let client = Client {
             to_server,
             from_server,

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 const WATCHDOG: &str = "trap '' TERM; read line; kill -s TERM 0; sleep 1; kill -s KILL 0";
 /// How long the server has to exit after its input is closed, and again after SIGTERM.
-pub const EXIT_WAIT: Duration = Duration::from_secs(2);
+const EXIT_WAIT: Duration = Duration::from_secs(2);
 
 /// The server's processes, which are killed when this value is dropped.
 pub struct ServerProcess {

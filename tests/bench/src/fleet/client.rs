@@ -10,8 +10,8 @@ use http_body_util::BodyExt;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
-use crate::connection::{Cluster, Connection, Failure, Request, wait_for};
-use crate::event::{Kind, Log};
+use super::connection::{Cluster, Connection, Failure, Request, wait_for};
+use super::event::{Kind, Log};
 
 /// The time for all attempts of a request.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,12 +5,14 @@
 //! (a single-use number), a budget is exhausted, or the same parameters occur more than four times
 //! in a row. Any denial trips the circuit breaker.
 
-use haltgate_bench::{Call, Decider, Pool, Verdict};
 use haltgate_decision::Digest;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use crate::Error;
+use crate::call_generator::{Call, Pool};
+use crate::closed_loop::{Decider, Verdict};
+
+use super::Error;
 
 /// The decision script.
 ///

@@ -14,7 +14,6 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use haltgate_bench::{Call, Decider, Pool, Verdict};
 use haltgate_decision::Digest;
 use prost::Message;
 use tonic::client::Grpc;
@@ -22,7 +21,10 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic_prost::ProstCodec;
 
-use crate::Error;
+use crate::call_generator::{Call, Pool};
+use crate::closed_loop::{Decider, Verdict};
+
+use super::Error;
 
 /// Each session's budget of 1,000,000 USD, in micro-USD.
 const LIMIT: u64 = 1_000_000_000_000;

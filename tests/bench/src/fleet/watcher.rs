@@ -12,9 +12,9 @@ use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{random_part, shuffled};
-use crate::connection::{Cluster, Connection, Failure, Request, wait_for};
-use crate::event::{Kind, Log};
+use super::client::{random_part, shuffled};
+use super::connection::{Cluster, Connection, Failure, Request, wait_for};
+use super::event::{Kind, Log};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// The time to connect, and then to receive `ready`. It grows after failures, like the delay.

@@ -5,16 +5,14 @@ use std::str::FromStr;
 use haltgate_client::OpenError;
 use haltgate_client::remote::RequestError;
 use haltgate_http_client::BuildError;
-use haltgate_local_node::NodeError;
-use haltgate_terminal::{Diagnostic, ExitStatus};
-use haltgate_wire::guard_config::file::GuardFileError;
+use haltgate_terminal::{CliError, Diagnostic, ExitStatus};
 use reqwest::Url;
 use tokio::task::JoinError;
 use tonic::Status;
+use haltgate_conversions::guard_config::GuardFileError;
 
 /// The reason why a benchmark has no report.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the comment on each variant describes its fields")]
 pub enum BenchError {
     /// The number of connections is zero.
     #[error("--connections must be greater than 0")]
@@ -26,8 +24,8 @@ pub enum BenchError {
     #[error("--repeat must be from 1 to 4")]
     InvalidRepeat,
     /// The nodes cannot be set up or controlled.
-    #[error(transparent)]
-    Node(#[from] NodeError),
+    #[error("{0}")]
+    Node(CliError),
     /// The credentials or endpoints are unusable.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -78,6 +76,12 @@ impl Diagnostic for BenchError {
 
     fn hint(&self) -> Option<String> {
         self.inner()?.hint()
+    }
+}
+
+impl From<CliError> for BenchError {
+    fn from(error: CliError) -> Self {
+        Self::Node(error)
     }
 }
 

@@ -3,7 +3,8 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-use crate::{Pool, Verdict};
+use crate::call_generator::Pool;
+use crate::closed_loop::Verdict;
 
 /// The measurements of one connection, or of a whole run after merging.
 #[derive(Debug, Default)]

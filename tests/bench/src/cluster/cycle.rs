@@ -5,14 +5,15 @@
 
 use haltgate_client::request_id;
 use haltgate_local_node::process_cluster::{CLUSTER_READY_TIMEOUT, ProcessCluster};
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{RequestBuilder, StatusCode, Url};
 use serde::Deserialize;
 
 use super::error::BenchError;
 use crate::sdk_requests::SdkCall;
-use crate::{Call, Pool, Verdict};
+use crate::call_generator::{Call, Pool};
+use crate::closed_loop::Verdict;
 
 /// The estimate and the reported cost of a call, in US dollars.
 const COST: &str = "0.001000000";

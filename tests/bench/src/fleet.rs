@@ -1,6 +1,6 @@
 //! Simulates many agents, each of which behaves like one process that uses the Python SDK.
 //!
-//! This program only generates the load and prints its events.
+//! This command only generates the load and prints its events.
 //! `tests/e2e/benchmarks/benchmark_fleet.py` starts it and the nodes, and evaluates the events.
 
 mod agent;
@@ -11,26 +11,23 @@ mod watcher;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Parser;
-use haltgate_terminal::output;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::agent::{Agent, Workload};
-use crate::connection::Cluster;
-use crate::event::Log;
+use self::agent::{Agent, Workload};
+use self::connection::Cluster;
+use self::event::Log;
 
 /// The time for which an exiting SDK keeps sending its reports.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Simulate agents until standard input is closed, and print one line of JSON for each event.
-#[derive(Debug, Parser)]
-struct Args {
+#[derive(Debug, clap::Args)]
+pub struct Args {
     /// The HTTPS addresses of the nodes, such as 127.0.0.1:8443.
     #[arg(required = true)]
     nodes: Vec<SocketAddr>,
@@ -53,19 +50,7 @@ struct Args {
     workload: Workload,
 }
 
-// With one thread, no CPU time that the nodes need goes into moving tasks between threads.
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> ExitCode {
-    match run(Args::parse()).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            output::report(&format!("error: {error}"));
-            ExitCode::FAILURE
-        }
-    }
-}
-
-async fn run(args: Args) -> Result<(), Box<dyn std::error::Error>> {
+pub async fn run(args: Args) -> Result<(), Box<dyn std::error::Error>> {
     let cluster = Arc::new(Cluster::new(args.nodes, &args.ca, &args.api_key)?);
     let (stop, stopped) = watch::channel(());
     let (mut agents, now) = (JoinSet::new(), Instant::now());

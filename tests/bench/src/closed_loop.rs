@@ -1,23 +1,9 @@
-//! The `authorize-v1` benchmark workload (see `docs/internals/benchmark-method.md`).
-//!
-//! This crate generates the calls for each connection and collects the measurements.
-//! [`cluster`] sends the calls to Haltgate. For comparison, this package's `authorize` binary
-//! sends the same calls to Redis or etcd. Its `fleet` binary simulates thousands of SDK clients.
-//!
-//! The arguments and the output of `haltgate bench` belong in `cli`, and code that starts nodes in
-//! `local-node`. A microbenchmark belongs in the crate that it measures.
-
-#![deny(missing_docs)]
-
-mod call_generator;
-pub mod cluster;
-mod measurements;
-pub mod sdk_requests;
+//! Sends calls to the system under test, one at a time.
 
 use std::time::{Duration, Instant};
 
-pub use call_generator::{Call, Calls, Pool, SharedCounters};
-pub use measurements::Measurements;
+use crate::call_generator::{Call, Calls};
+use crate::measurements::Measurements;
 
 /// How long calls are sent before the measurement starts, as the workload specifies.
 pub const WARMUP: Duration = Duration::from_secs(2);

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use haltgate_client::request_id;
 use haltgate_local_node::process_cluster::ProcessCluster;
-use haltgate_wire::proto::shackle::v1 as sp;
-use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use serde_json::{Value, json};
 
 use super::error::BenchError;
@@ -46,7 +46,7 @@ pub async fn measure(cluster: &mut ProcessCluster, session: &str) -> Result<Valu
 /// Sends the same call to one node until the node returns a verdict.
 async fn wait_for_verdict(cluster: &ProcessCluster, index: usize, session: &str) -> Result<(), BenchError> {
     let endpoint = std::slice::from_ref(&cluster.node(index)?.grpc);
-    let channel = haltgate_client::Pool::open(endpoint, &cluster.layout.credentials("sidecar")?)?.channel();
+    let channel = haltgate_client::Pool::open(endpoint, &cluster.credentials("sidecar")?)?.channel();
     let mut client = ShackleDaemonClient::new(channel);
     let request = sp::PreExecRequest {
         session_id: session.to_owned(),

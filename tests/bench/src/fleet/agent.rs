@@ -4,7 +4,6 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use haltgate_bench::sdk_requests::SdkCall;
 use haltgate_client::call_id;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -12,10 +11,12 @@ use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, interval_at, sleep, sleep_until};
 
-use crate::client::{Client, random_part};
-use crate::connection::{Cluster, Failure, Request};
-use crate::event::{Kind, Log};
-use crate::watcher::{Watcher, events_request};
+use crate::sdk_requests::SdkCall;
+
+use super::client::{Client, random_part};
+use super::connection::{Cluster, Failure, Request};
+use super::event::{Kind, Log};
+use super::watcher::{Watcher, events_request};
 
 // These are the delays of `sdk/python/haltgate/_transport/outbox.py`.
 const MIN_REPORT_DELAY: Duration = Duration::from_millis(100);

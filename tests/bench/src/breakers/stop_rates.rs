@@ -9,12 +9,9 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use haltgate_decision::breaker::settings_and_detectors::{CYCLE_MAX, Cycle, Storm};
 use haltgate_decision::{Digest, IdError, Loops, ToolName};
 use haltgate_state_machine::Guard;
-use serde::Serialize;
-
-use crate::breakers::BreakerSimulator;
+use haltgate_policy_sim::BreakerSimulator;
 
 /// A session contains a real loop if this many consecutive calls include at most
 /// [`LOOP_DISTINCT_MAX`] distinct calls.
@@ -64,7 +61,7 @@ pub enum Reporting {
 }
 
 /// The number of sessions in a group that were stopped, that tripped their breaker, and in total.
-#[derive(Debug, Default, Clone, Copy, Serialize)]
+#[derive(Debug, Default, Clone, Copy)]
 pub struct StopCount {
     /// The sessions with at least one denied call.
     pub stopped: usize,
@@ -163,22 +160,12 @@ fn replay(session: &Session, guard: &Guard, reporting: Reporting) -> Result<(Opt
 type Setter = fn(&mut Guard, u32);
 
 /// The settings that can stop a session.
-const SETTINGS: [(&str, Setter); 11] = [
+const SETTINGS: [(&str, Setter); 7] = [
     ("max_repeat_calls", |guard, value| {
         guard.max_repeat_calls = nonzero(value)
     }),
-    ("tool_overrides", |guard, _| guard.tool_limits.clear()),
     ("name_streak", |guard, value| {
         guard.breakers.name_streak = nonzero(value)
-    }),
-    ("storm_calls", |guard, value| {
-        guard.breakers.storm = nonzero(value).map(|calls| Storm {
-            calls,
-            ..Storm::default()
-        });
-    }),
-    ("cycle_longest", |guard, value| {
-        guard.breakers.cycle = nonzero(value).map(|longest| Cycle { longest, rounds: 2 });
     }),
     ("loop_repeats", |guard, value| {
         loops(guard).repeats = nonzero(value)
@@ -192,25 +179,19 @@ const SETTINGS: [(&str, Setter); 11] = [
     ("max_polling_repeats", |guard, value| {
         loops(guard).max_polling_repeats = nonzero(value)
     }),
-    ("unreported_streak_threshold", |guard, value| {
-        loops(guard).unreported_streak_threshold = nonzero(value)
-    }),
     ("failure_excess_threshold", |guard, value| {
         loops(guard).failure_excess_threshold = nonzero(value)
     }),
 ];
 
 /// The values that `--each-setting` tries, chosen around the defaults.
-const TRIED_VALUES: [(&str, &[u32]); 9] = [
+const TRIED_VALUES: [(&str, &[u32]); 6] = [
     ("max_repeat_calls", &[2, 3, 4, 5]),
     ("warnings_before_trip", &[0, 1, 2, 4]),
     ("loop_repeats", &[4, 5, 6, 0]),
     ("max_repeats_same_result", &[6, 8, 10, 0]),
     ("max_repeats_any_result", &[16, 20, 24, 0]),
-    ("unreported_streak_threshold", &[24, 36, 48, 0]),
     ("failure_excess_threshold", &[8, 12, 16, 0]),
-    ("cycle_longest", &[0, 4, CYCLE_MAX]),
-    ("storm_calls", &[0, 5]),
 ];
 
 /// The first denial in a session.

@@ -9,19 +9,21 @@ mod etcd;
 mod redis;
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clap::{Parser, Subcommand};
-use haltgate_bench::{Calls, Decider, Measurements, SharedCounters, run_closed_loop};
-use haltgate_terminal::output::{self, outln};
+use clap::Subcommand;
+use haltgate_terminal::output::outln;
 use tokio::sync::Barrier;
 
-/// Run the authorize-v1 benchmark against a running server and print the results as one line of
+use crate::call_generator::{Calls, SharedCounters};
+use crate::closed_loop::{Decider, run_closed_loop};
+use crate::measurements::Measurements;
+
+/// Run the authorize-v1 benchmark against Redis or etcd, and print the results as one line of
 /// JSON.
-#[derive(Debug, Parser)]
-struct Args {
+#[derive(Debug, clap::Args)]
+pub struct Args {
     /// The number of concurrent connections.
     #[arg(long, global = true, default_value_t = 64)]
     connections: u32,
@@ -71,25 +73,22 @@ pub enum Error {
     Task(#[from] tokio::task::JoinError),
 }
 
-#[tokio::main]
-async fn main() -> ExitCode {
-    let args = Args::parse();
+pub async fn run(args: &Args) -> Result<(), Box<dyn std::error::Error>> {
     let measurements = match &args.target {
-        Target::Redis { address } => redis(&args, address).await,
+        Target::Redis { address } => redis(args, address).await?,
         Target::Etcd {
             endpoints,
             certificates,
             spread,
-        } => etcd(&args, endpoints, certificates, *spread).await,
+        } => etcd(args, endpoints, certificates, *spread).await?,
     };
-    let Ok(measurements) = measurements.inspect_err(|error| output::report(&format!("error: {error}")))
-    else {
-        return ExitCode::FAILURE;
-    };
-    let exit_code = ExitCode::from(u8::from(!measurements.is_valid()));
+    let is_valid = measurements.is_valid();
     let summary = measurements.summary(Duration::from_secs(args.seconds));
     outln!("{}", serde_json::Value::Object(summary));
-    exit_code
+    if !is_valid {
+        return Err("the run is invalid: it had unexpected verdicts, errors or no completed calls".into());
+    }
+    Ok(())
 }
 
 async fn redis(args: &Args, address: &str) -> Result<Measurements, Error> {
@@ -98,7 +97,7 @@ async fn redis(args: &Args, address: &str) -> Result<Measurements, Error> {
     for _ in 0..args.connections {
         deciders.push(redis::Connection::open(address).await?);
     }
-    run(args, deciders).await
+    measure(args, deciders).await
 }
 
 async fn etcd(
@@ -120,11 +119,11 @@ async fn etcd(
             etcd::connect(endpoint, certificates).await?,
         ));
     }
-    run(args, deciders).await
+    measure(args, deciders).await
 }
 
 /// Sends calls on all connections concurrently, and returns the merged measurements.
-async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Measurements, Error> {
+async fn measure<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Measurements, Error> {
     let shared = Arc::new(SharedCounters::default());
     let barrier = Arc::new(Barrier::new(deciders.len()));
     let window = Duration::from_secs(args.seconds);
@@ -135,7 +134,7 @@ async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Meas
         let barrier = Arc::clone(&barrier);
         tokio::spawn(async move {
             barrier.wait().await;
-            let start = Instant::now() + haltgate_bench::WARMUP;
+            let start = Instant::now() + crate::closed_loop::WARMUP;
             run_closed_loop(&mut decider, &mut calls, start, start + window).await
         })
     });

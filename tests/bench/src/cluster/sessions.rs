@@ -9,14 +9,14 @@ use std::time::Instant;
 use haltgate_client::remote::Remote;
 use haltgate_client::{Client, Registration, nonce, request_id};
 use haltgate_local_node::process_cluster::{CLUSTER_READY_TIMEOUT, ProcessCluster};
-use haltgate_wire::guard_config::file;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as sp;
 use tokio::task::JoinSet;
+use haltgate_conversions::guard_config::parse_and_validate;
 
 use super::error::BenchError;
 use super::options::Options;
-use crate::Pool;
+use crate::call_generator::Pool;
 
 const ORGANIZATION: &str = "org-0001";
 const NANOS_PER_USD: i64 = 1_000_000_000;
@@ -59,9 +59,9 @@ pub async fn open(cluster: &ProcessCluster, options: &Options) -> Result<Arc<Ses
     // With `--presets`, this entry makes the guard inspect every call and label its session.
     const TOOLS: &str = r#"tools = [{ tool = "*", adds_labels = ["private"], inspect = [{ path = ["command"], as = "shell", allowlist = ["grep *"] }] }]"#;
     let mut guard = sp::GuardConfig::default();
-    if !options.presets.is_empty() {
-        guard = file::parse_and_validate(TOOLS)?;
-        guard.extends.clone_from(&options.presets);
+    if options.presets {
+        guard = parse_and_validate(TOOLS)?;
+        guard.extends = vec!["content".to_owned(), "flow".to_owned()];
     }
     let (admin, scope) = (cluster.remote("admin")?, format!("org/{ORGANIZATION}"));
     admin
@@ -84,7 +84,7 @@ pub async fn open(cluster: &ProcessCluster, options: &Options) -> Result<Arc<Ses
     let probe = open_pool(cluster, Pool::Healthy, 1).await?.pop();
     let mut sessions = Sessions {
         probe: probe.unwrap_or_default(),
-        send_params: options.arguments || !options.presets.is_empty(),
+        send_params: options.arguments || options.presets,
         ..Sessions::default()
     };
     for (pool, ids) in Pool::ALL.into_iter().zip(&mut sessions.ids) {
@@ -106,7 +106,7 @@ async fn open_pool(cluster: &ProcessCluster, pool: Pool, count: u64) -> Result<V
     for first in 0..SETUP_CONCURRENCY.min(count) {
         let (admin, endpoints) = (cluster.remote("admin")?, cluster.layout.endpoints());
         let client =
-            Client::open(&endpoints, &cluster.layout.credentials("sidecar")?)?.timeout(CLUSTER_READY_TIMEOUT);
+            Client::open(&endpoints, &cluster.credentials("sidecar")?)?.timeout(CLUSTER_READY_TIMEOUT);
         opening.spawn(async move {
             let mut opened = Vec::new();
             let mut number = first;
