@@ -293,7 +293,7 @@ impl ChannelConfig {
 pub fn event_of(entry: &Entry) -> Option<ChannelEvent> {
     Some(match entry.kind {
         // Kill switch drills do not affect real agents.
-        _ if entry.organization_id == haltgate_cluster::PROBE_ORGANIZATION => return None,
+        _ if entry.organization_id == haltgate_decision::identity::PROBE_ORGANIZATION => return None,
         Kind::Verdict if entry.verdict == Some(Verdict::Hitl) && !entry.approval_id.is_empty() => {
             ChannelEvent::Approvals
         }

@@ -10,8 +10,8 @@
 //! report that the index is behind, and verdicts are not affected.
 //!
 //! This crate contains the index, its queries and the thread that updates it. The format of an
-//! entry belongs in `audit`, the log itself in `store`, the parsing of search requests in `wire`,
-//! and the RPC handlers and their authorization in `server`.
+//! entry belongs in `audit`, the log itself in `store`, the parsing of search requests in
+//! `conversions`, and the RPC handlers and their authorization in `server`.
 
 #![deny(missing_docs)]
 

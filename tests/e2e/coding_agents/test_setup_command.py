@@ -89,8 +89,8 @@ def test_setup_is_idempotent_and_undo_leaves_nothing(user: User, agent: str) -> 
     installed = snapshot(user)
     assert "+++" not in setup(user, agent)
     assert snapshot(user) == installed
-    doctor = user.haltgate("status", "check")
-    assert (doctor.returncode, doctor.stdout) == (0, "")
+    status_check = user.haltgate("status", "check")
+    assert (status_check.returncode, status_check.stdout) == (0, "")
 
     setup(user, agent, "--undo")
     assert not snapshot(user)
@@ -331,7 +331,7 @@ def test_hook_skips_only_the_servers_that_the_same_haltgate_guards(user: User) -
         ("opencode", "", "throw new", "new", "was altered"),
     ],
 )
-def test_doctor_reports_a_damaged_hook_with_its_fix(
+def test_status_check_reports_a_damaged_hook_with_its_fix(
     user: User, agent: str, name: str, old: str, new: str, problem: str
 ) -> None:
     setup(user, agent)
@@ -352,7 +352,7 @@ def test_doctor_reports_a_damaged_hook_with_its_fix(
         assert str(file) in command
 
 
-def test_doctor_reports_a_guard_that_describes_none_of_the_tools(user: User) -> None:
+def test_status_check_reports_a_guard_that_describes_none_of_the_tools(user: User) -> None:
     guard = write(user.home / "guard.toml", '[[tools]]\ntool = "shell"')
     setup(user, "claude-code", "--guard", str(guard))
     assert user.haltgate("status", "check").returncode == 0

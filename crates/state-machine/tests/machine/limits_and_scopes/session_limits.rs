@@ -4,10 +4,9 @@
 //! `Reason::WithinThresholds` is the reason for an ordinary ALLOW.
 
 use haltgate_decision::{Digest, DurationNs, NanoUsd, Reason, ToolName};
-use haltgate_state_machine::Owner;
+use haltgate_state_machine::{Owner, BudgetScope, Command, Guard, GuardScope, Refusal, Reply, Window};
 use haltgate_state_machine::command::{Engage, PreExec, PutGuard, Register, SessionAction};
 use haltgate_state_machine::row::{Key, Row};
-use haltgate_state_machine::{BudgetScope, Command, Guard, GuardScope, Refusal, Reply, Window};
 
 use super::fixture::{World, control_session, register, request, root};
 use crate::log_batches::{batch, run};
@@ -189,7 +188,7 @@ fn registrations_under_a_halted_guard_use_the_share_of_halted_agents() {
         by: root(),
         scope: GuardScope::Named(acme.clone(), guard_id("team"), Owner::Cluster),
         guard: Guard {
-            agents: vec![haltgate_state_machine::command::AgentPattern::Exact(bot)],
+            agents: vec![haltgate_decision::identity::AgentPattern::Exact(bot)],
             ..Guard::default()
         },
         request: request("put"),
