@@ -14,14 +14,14 @@ export UV_PYTHON_DOWNLOADS := never
 unexport PYTHONDONTWRITEBYTECODE
 export PYTHONPYCACHEPREFIX := $(CACHE)/pycache
 
-# scripts/cargo runs Cargo with ccache, and with the prebuilt RocksDB if that is installed.
+# scripts/cargo runs Cargo with ccache, and with the RocksDB library that suits the profile.
 CARGO := scripts/cargo
 STEP := scripts/run-timed
 SUITES := scripts/run-suites
 # An example activates the features of the dev-dependencies, so the tests can reuse this build.
 BUILD := $(CARGO) build --locked --workspace --bin haltgate --example embedded
 # Selecting both packages lets the load generators reuse the dependencies of the binary.
-RELEASE := HALTGATE_ROCKSDB=source HALTGATE_TOOLCHAIN=release $(STEP) release \
+RELEASE := $(STEP) release \
   $(CARGO) build --locked --release --package haltgate --package haltgate-bench --features jemalloc
 export NEXT_FEATURES := haltgate-state-machine/next-version,haltgate-store/fault-injection
 PREFIX := $(HOME)/.local
@@ -46,7 +46,7 @@ build: setup-build ## Build the haltgate binary for development.
 	@$(STEP) build $(BUILD)
 
 .PHONY: release
-release: setup-release ## Build the fully optimized binary, with RocksDB compiled from source.
+release: setup-release ## Build the optimized binary.
 	@$(RELEASE) --bin haltgate
 
 .PHONY: install
@@ -57,7 +57,8 @@ install: release ## Install the optimized binary in ~/.local/bin, or in PREFIX/b
 	  || echo 'To use it, run this and add it to your shell profile: export PATH=$(PREFIX)/bin:"$$PATH"'
 
 .PHONY: dist
-dist: setup-dist release ## Build the archive, .deb, wheels, npm packages, chart and image in dist/.
+dist: setup-dist ## Build the archive, .deb, wheels, npm packages, chart and image in dist/.
+	@$(STEP) dist $(CARGO) build --locked --profile dist --package haltgate --features jemalloc
 	@scripts/release/build-packages
 
 .PHONY: docs
@@ -77,12 +78,12 @@ lint: setup-runner ## Run the linters, or those in SUITE.
 	@$(SUITES) lint $(SUITE)
 
 .PHONY: test
-test: setup-runner ## Run the default test suites, or those in SUITE.
+test: setup-runner ## Run the quick test suites, or those in SUITE.
 	@$(SUITES) test $(SUITE)
 
-.PHONY: ci
-ci: setup-runner ## Run the linters and the default test suites, as CI does.
-	@$(SUITES) ci
+.PHONY: test-more
+test-more: setup-runner ## Run the other test suites that every change must pass.
+	@$(SUITES) more
 
 .PHONY: test-all
 test-all: setup-runner ## Run or resume the linters and all test suites, except those in SKIP.
@@ -95,9 +96,10 @@ bench: setup-runner ## Run the benchmarks in SUITE.
 ##@ Update files
 
 .PHONY: fmt
-fmt: setup-test ## Format the Rust, protobuf and TypeScript sources.
+fmt: setup-test ## Format the Rust, protobuf, Python and TypeScript sources.
 	@cargo fmt --all
 	@cd proto && buf format -w
+	@ruff format --quiet . $$(git grep -l '^#!.*python' scripts)
 	@scripts/test/typescript format
 
 .PHONY: dashboards
@@ -111,15 +113,15 @@ proto-baseline: setup-test ## Update the protobuf baseline after a change to pro
 ##@ Long searches
 
 .PHONY: simulate
-simulate: setup-build ## Run SEEDS new simulation seeds (default 1000) and log the results.
+simulate: setup-release ## Run SEEDS simulation seeds (default 1000), starting from a random one.
 	@scripts/test/simulate more $(or $(SEEDS),1000)
 
 .PHONY: chaos
-chaos: setup-test build-chaos ## Run new chaos seeds for an hour and log the results; RUN sets the arguments.
+chaos: setup-test build-chaos ## Inject faults for an hour from a random seed; RUN sets the arguments.
 	@scripts/test/chaos more $(or $(RUN),--seeds 12 --minutes 5)
 
 .PHONY: fuzz
-fuzz: setup-build setup-test ## Fuzz for hours and log the results; RUNS and TARGETS limit the work.
+fuzz: setup-build setup-test ## Fuzz for hours from random seeds; RUNS and TARGETS limit the work.
 	@scripts/test/fuzz $(if $(RUNS),--runs $(RUNS)) $(TARGETS)
 
 # The remaining targets are steps of the targets above and of the suites.
@@ -128,12 +130,12 @@ setup-%:
 	@scripts/setup $*
 
 .PHONY: build-tests
-build-tests: setup-build setup-test setup-nextest
+build-tests: setup-build setup-test
 	@$(STEP) build $(CARGO) build --locked --workspace --bins --tests --examples
 
 .PHONY: build-load-generators
 build-load-generators: setup-release
-	@$(RELEASE) --bin authorize --bin fleet
+	@$(RELEASE) --bin haltgate-bench
 
 .PHONY: build-chaos
 build-chaos: setup-build
@@ -144,7 +146,7 @@ build-chaos: setup-build
 .PHONY: build-next
 build-next: setup-build
 	@CARGO_BUILD_BUILD_DIR=$(CARGO_TARGET_DIR) $(STEP) build-next \
-	  $(CARGO) build --locked --workspace --bins --test simulation \
+	  $(CARGO) build --locked --workspace --bins \
 	  --features $(NEXT_FEATURES) --target-dir $(CARGO_TARGET_DIR)/next
 
 # The baseline is committed because a shallow clone has no earlier commit to compare with.
@@ -162,4 +164,4 @@ lint-rustdoc:
 	@RUSTC_WORKSPACE_WRAPPER=$$(rustc --print sysroot)/bin/clippy-driver \
 	  CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
 	  RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --keep-going \
-	  --lib --bin haltgate --bin authorize --examples
+	  --lib --bin haltgate --bin haltgate-bench --examples

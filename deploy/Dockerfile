@@ -6,8 +6,8 @@ FROM docker.io/library/rust:1-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libclang-dev
 WORKDIR /source
 COPY . .
-RUN cargo build --locked --release --package haltgate
-RUN install -D target/release/haltgate /image/usr/bin/haltgate && install -d /data
+RUN cargo build --locked --profile dist --package haltgate --features jemalloc
+RUN install -D target/dist/haltgate /image/usr/bin/haltgate && install -d /data
 
 FROM ${BASE}
 COPY --from=build /image /

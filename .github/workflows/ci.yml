@@ -1,4 +1,4 @@
-# Runs the linters and the default test suites for every change.
+# Runs the linters and the test suites that every change must pass.
 name: CI
 
 on:

@@ -85,13 +85,13 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
-      - run: cargo build --locked --release --package haltgate
-      - run: target/release/haltgate demo
+      - run: cargo build --locked --profile dist --package haltgate --features jemalloc
+      - run: target/dist/haltgate demo
       - name: Build the archive
         run: |
           name=haltgate-$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
           mkdir -p assets "$name/bin" "$name/share/doc/haltgate"
-          cp target/release/haltgate "$name/bin"
+          cp target/dist/haltgate "$name/bin"
           scripts/release/collect-licenses | cat NOTICE LICENSE - > "$name/share/doc/haltgate/copyright"
           tar -czf assets/haltgate-aarch64-macos.tar.gz "$name"
       - uses: actions/upload-artifact@v4

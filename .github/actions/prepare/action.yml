@@ -19,6 +19,5 @@ runs:
       with:
         path: |
           ~/.cache/haltgate
-          /usr/local/cargo/bin/cargo-nextest
           /usr/local/cargo/registry
         key: ci-${{ steps.rust.outputs.version }}-${{ hashFiles('Cargo.lock', 'scripts/setup') }}

@@ -14,6 +14,8 @@ from support.paths import ROOT
 from haltgate import client, shutdown, testing
 from haltgate._transport.client_logic import Cluster
 
+pytestmark = pytest.mark.suite("quick-starts")
+
 README = ROOT / "sdk/python/README.md"
 
 

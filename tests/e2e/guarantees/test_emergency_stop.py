@@ -16,7 +16,7 @@ from e2e.guarantees.call_paths import CallPath, Services
 from e2e.guarantees.test_guarantees import PATHS, stops_run
 from e2e.guarantees.test_guarantees import services as services  # noqa: PLC0414
 
-pytestmark = pytest.mark.starts_first
+pytestmark = pytest.mark.suite("guarantees")
 
 
 @pytest.mark.parametrize("path", PATHS)

@@ -1,4 +1,4 @@
-"""Tests `haltgate proxy` with a real node and a scripted model server. `make test` runs this."""
+"""Tests `haltgate proxy` with a real node and a scripted model server."""
 
 from __future__ import annotations
 
