@@ -415,7 +415,7 @@ async fn cli_keeps_options_and_warns_about_weak_budgets() {
     run("set teams 5/day --org acme", 0);
     assert!(run("set teams 6", 0).contains("changed org/acme/budget/teams: 6.00 USD/day"));
     run("set teams 5/day --org globex", 0);
-    assert!(run("set teams 7", 2).contains("--all-orgs"));
+    assert!(run("set teams 7", 2).contains("write budget/teams"));
     // A command for one organization must not change the total of all organizations.
     assert!(run("add company 1 --org acme", 1).contains("that you mean: budget/company"));
 }

@@ -102,14 +102,14 @@ def test_flags_and_variables_take_precedence_over_the_selected_context(user: Use
 def test_context_supplies_the_default_organization(user: User) -> None:
     connection = [f"--endpoints={user.node.info['grpc']}", f"--ca={user.node.ca}"]
     user.run("context", "set", "admin", "--org=globex", *connection, *user.certificate("admin"))
-    for options, expected in [
-        ([], "org/globex/budget/spare"),
-        (["--org=initech"], "org/initech/budget/spare"),
-        (["--all-orgs"], "budget/spare"),
-        (user.certificate("operator"), "org/acme/own/budget/spare"),
+    for arguments, expected in [
+        (["spare"], "org/globex/budget/spare"),
+        (["spare", "--org=initech"], "org/initech/budget/spare"),
+        (["budget/spare"], "budget/spare"),
+        (["spare", *user.certificate("operator")], "org/acme/own/budget/spare"),
     ]:
-        assert user.json("budget", "set", "spare", "9", *options)["budget"] == expected
-        user.run("budget", "delete", "spare", *options)
+        assert user.json("budget", "set", *arguments, "9")["budget"] == expected
+        user.run("budget", "delete", *arguments)
 
 
 def test_invalid_context_is_not_saved(user: User) -> None:

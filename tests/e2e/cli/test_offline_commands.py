@@ -1,5 +1,5 @@
 """Tests the commands that the SDKs run without a node: `check`, `guard limits` and
-`guard evaluate`. The texts in this file are only inspected, and never executed."""
+`guard test`. The texts in this file are only inspected, and never executed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def run(*arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
 
 
 def evaluate(calls: list[dict[str, Any]], **limits: Any) -> subprocess.CompletedProcess[str]:
-    return run("guard", "evaluate", "-", stdin=json.dumps({"calls": calls, "limits": limits}))
+    return run("guard", "test", "-", stdin=json.dumps({"calls": calls, "limits": limits}))
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_preset_keeps_its_rules_as_limits(preset: str, tmp_path: Path) -> None:
     (file := tmp_path / "guard.toml").write_text(f"version = 3\nbudget_usd = 2.5\n{text}")
     limits = json.loads(run("guard", "limits", str(file)).stdout)
     assert (limits["budget_usd"], len(limits["rules"])) == (2.5, text.count("[[rules]]"))
-    assert evaluate([], **limits).returncode == 0
+    assert evaluate([{"tool": "read"}], **limits).returncode == 0
 
 
 @pytest.mark.parametrize("line", ['mode = "observe"', "budget_usd = -1", "budgett = 1"])
@@ -82,20 +82,35 @@ def test_invalid_limits_are_rejected_by_name(line: str, tmp_path: Path) -> None:
     assert line.split(maxsplit=1)[0] in result.stderr and str(file) in result.stderr
 
 
-def test_evaluate_charges_the_calls_of_each_session_in_order() -> None:
-    pay = {"tool": "pay", "cost": "0.60"}
-    calls = [pay, {"tool": "read", "cost": "0"}, pay, {**pay, "session": "other"}]
-    result = evaluate(calls, budget_usd=1)
-    report = json.loads(result.stdout)
-    assert (result.returncode, report["verdict"]) == (1, "DENY")
+def test_guard_test_charges_the_calls_of_each_session_in_order() -> None:
+    pay = {"session": "a", "tool": "pay", "cost": "0.60"}
+    calls = [pay, {**pay, "tool": "read", "cost": "0"}, pay, {**pay, "session": "other"}]
+    report = json.loads(evaluate(calls, budget_usd=1).stdout)
     assert [call["verdict"] for call in report["calls"]] == ["ALLOW", "ALLOW", "DENY", "ALLOW"]
     assert "budget" in report["calls"][2]["explanation"]
 
 
-@pytest.mark.parametrize("field", [{"cost": "-1"}, {"cost": "lots"}, {"arguments": {}}])
-def test_evaluate_names_the_invalid_call(field: dict[str, Any]) -> None:
-    result = evaluate([{"tool": "read"}, {"tool": "pay", **field}])
-    assert (result.returncode, result.stdout) == (2, "") and "calls[1]" in result.stderr
+def test_guard_test_prints_the_verdicts_that_it_does_not_check(tmp_path: Path) -> None:
+    (tmp_path / "guard.toml").write_text('allowed_tools = ["read"]')
+    for expected, status, passed in ("ALLOW", 0, 1), ("DENY", 1, 0):
+        calls = f'[{{ tool = "read", verdict = "{expected}" }}, {{ tool = "pay" }}]'
+        (tmp_path / "calls.toml").write_text(f'guard = "guard.toml"\ncalls = {calls}')
+        command = [BINARY, "guard", "test", tmp_path / "calls.toml"]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        _, row, summary = result.stdout.splitlines()
+        assert (result.returncode, row.split()[:3]) == (status, ["2", "pay", "DENY"])
+        assert summary == f"{passed} of 1 calls got the expected verdict"
+
+
+@pytest.mark.parametrize("cost", ["-1", "lots"])
+def test_guard_test_names_the_invalid_call(cost: str) -> None:
+    result = evaluate([{"tool": "read"}, {"tool": "pay", "cost": cost}])
+    assert (result.returncode, result.stdout) == (2, "") and "call 2 (pay)" in result.stderr
+
+
+def test_guard_test_rejects_an_unknown_key() -> None:
+    result = evaluate([{"tool": "pay", "verdikt": "DENY"}])
+    assert (result.returncode, result.stdout) == (2, "") and "verdikt" in result.stderr
 
 
 @pytest.mark.parametrize(

@@ -393,7 +393,7 @@ def test_worktree_is_trusted_only_through_the_project_directory(
     script = {"directory": "/srv/app-feature", "name": "test"}
     facts = {"worktrees": ["/srv/app-feature"], "scripts": [script]}
     calls = json.dumps({"calls": [call, {**call, "session": "b", "machine_facts": facts}]})
-    command = [BINARY, "guard", "evaluate", "-", "--guard", str(guard), "--output=json"]
+    command = [BINARY, "guard", "test", "-", "--guard", str(guard), "--output=json"]
     result = subprocess.run(command, input=calls, capture_output=True, text=True, check=False)
     rows = json.loads(result.stdout.splitlines()[0])["calls"]
     assert [row["verdict"] for row in rows] == ["HITL", verdict]

@@ -118,7 +118,7 @@ def offers(directory: Path, calls: list[dict[str, Any]], guard: str = TEAM) -> l
     (directory / "guard.toml").write_text(guard)
     place = {"cwd": "/srv/app", "project_dir": "/srv/app"}
     calls = [{"session": str(index), **place, **call} for index, call in enumerate(calls)]
-    command = [BINARY, "guard", "evaluate", "--guard=guard.toml", "--output=json", "-"]
+    command = [BINARY, "guard", "test", "--guard=guard.toml", "--output=json", "-"]
     text = json.dumps({"calls": calls})
     done = subprocess.run(
         command, input=text, cwd=directory, text=True, stdout=subprocess.PIPE, check=False

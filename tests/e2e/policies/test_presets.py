@@ -1,6 +1,6 @@
 """Tests that the presets do not trust what the inspectors have not resolved.
 
-The commands are only inspected, with `haltgate guard evaluate`. They are never executed.
+The commands are only inspected, with `haltgate guard test`. They are never executed.
 """
 
 from __future__ import annotations
@@ -368,7 +368,7 @@ def verdicts(directory: Path, preset: str, calls: list[Call], own: str = "") -> 
     guard = directory / "guard.toml"
     guard.write_text(f"extends = ['{preset}']\nworkspace = ['/srv/app']\n{own}")
     rows = [{"session": str(index), "cwd": "/srv/app", **row} for index, row in enumerate(calls)]
-    arguments = ["guard", "evaluate", "-", "--guard", str(guard), "--output", "json"]
+    arguments = ["guard", "test", "-", "--guard", str(guard), "--output", "json"]
     run = subprocess.run(
         [BINARY, *arguments],
         input=json.dumps({"calls": rows}),

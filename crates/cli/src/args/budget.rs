@@ -43,6 +43,9 @@ pub enum Budget {
         remote: RemoteArgs,
         #[command(flatten)]
         selection: BudgetSelection,
+        /// List the budgets of all organizations, even if your context has an organization.
+        #[arg(long, conflicts_with = "org")]
+        all_orgs: bool,
     },
     /// Show a budget with its balances and overrides.
     #[command(after_help = examples!["haltgate budget show developers", "haltgate budget show developers ada@example.com"])]
@@ -90,9 +93,6 @@ pub struct BudgetSelection {
     /// Organization. The default is that of your certificate or context, or else all organizations.
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     pub org: Option<String>,
-    /// Select all organizations, even if your context has an organization.
-    #[arg(long, conflicts_with = "org")]
-    pub all_orgs: bool,
     #[command(flatten)]
     pub owner: OwnerArgs,
 }
@@ -101,8 +101,8 @@ pub struct BudgetSelection {
 pub struct NamedBudget {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Name or ID of the budget. `show`, `add` and `adjust` also accept a scope such as
-    /// `session/SESSION`.
+    /// Name or ID of the budget. The ID `budget/NAME` is that of a budget for all organizations.
+    /// `show`, `add` and `adjust` also accept a scope such as `session/SESSION`.
     pub name: String,
     #[command(flatten)]
     pub selection: BudgetSelection,

@@ -289,27 +289,13 @@ pub enum EvaluateGuard {
     /// Run a file of test calls against a guard file, without a cluster.
     ///
     /// This lists each call that gets an unexpected verdict, and exits with status 1 if there are
-    /// any.
+    /// any. If a call has no expected verdict, this prints the one that it gets.
     #[command(after_help = examples!["haltgate guard test calls.toml --guard guard.toml"])]
     Test {
         /// TOML file of `[[calls]]` tables with `tool`, `params`, `verdict` and `reason` keys (see
-        /// docs/how-to/test-a-policy.md).
+        /// docs/how-to/test-a-policy.md), or `-` to read the same keys as JSON from standard input.
         file: PathBuf,
         /// Guard file to test. The default is the `guard` key of the test file.
-        #[arg(long, value_name = "FILE")]
-        guard: Option<PathBuf>,
-    },
-    /// Show the verdicts that a sequence of calls would get, without a cluster.
-    ///
-    /// The calls run in order in one session, and each allowed call counts as successful. This
-    /// exits with status 1 if a call would be denied, and otherwise with status 3 if one would
-    /// need approval.
-    #[command(after_help = examples!["haltgate guard evaluate calls.json --guard guard.toml"])]
-    Evaluate {
-        /// JSON file such as `{"calls": [{"tool": "pay", "params": {}, "cost": "0.25"}]}`, or `-`
-        /// for standard input (see docs/how-to/test-a-policy.md).
-        file: PathBuf,
-        /// Guard file to apply. The default is the built-in guard.
         #[arg(long, value_name = "FILE")]
         guard: Option<PathBuf>,
     },
@@ -335,9 +321,6 @@ pub struct SimulatePolicy {
     /// End of the time range, which is not included. It has the same forms as `--since`.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub until: Option<i64>,
-    /// Maximum number of examples for each kind of change.
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(..=1_000))]
-    pub examples: u32,
 }
 
 #[derive(Debug, Args)]

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_state_machine::budget::canonical_model;
-use haltgate_terminal::{output, CliError};
-use haltgate_protocol::admin::budget::{parse_filter, settings_with_amount};
 use haltgate_conversions::admin::budget::parse_settings;
+use haltgate_protocol::admin::budget::{parse_filter, settings_with_amount};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_state_machine::budget::canonical_model;
+use haltgate_terminal::{CliError, output};
 use serde_json::json;
 
 pub use self::display::{balance_json, overdraft, print_balances};
@@ -31,7 +31,9 @@ enum Operation {
 pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
     match command {
         Budget::Set(args) => set(*args, output).await,
-        Budget::List { remote, selection } => {
+        Budget::List {
+            remote, selection, ..
+        } => {
             let mut budgets = names::list(&remote.connect()?, selection.org.as_deref()).await?;
             budgets.retain(|budget| {
                 selection

@@ -10,16 +10,15 @@
 //! - `hold` is the budget that the call would reserve.
 
 pub mod check_text;
-mod evaluate_calls;
 mod run_test_file;
 mod simulate;
 
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{NanoUsd, Signals};
-use haltgate_terminal::{ExitStatus, output, CliError};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::guards_check_request::Subject;
 use haltgate_protocol::proto::shackle::v1::{PreExecResponse, Verdict};
+use haltgate_terminal::{CliError, ExitStatus, output};
 use serde_json::json;
 
 use crate::args::{CheckPolicy, EvaluateGuard, Output};
@@ -32,7 +31,6 @@ pub async fn run(command: EvaluateGuard, output: Output) -> Result<(), CliError>
         EvaluateGuard::Check(args) => check(*args, output).await,
         EvaluateGuard::Simulate(args) => Box::pin(simulate::run(*args, output)).await,
         EvaluateGuard::Test { file, guard } => run_test_file::run(&file, guard, output),
-        EvaluateGuard::Evaluate { file, guard } => evaluate_calls::run(&file, guard.as_deref(), output),
     }
 }
 

@@ -101,13 +101,15 @@ def evaluate(
         added = [rule for rule in DEFAULT_RULES["rules"] if rule["id"] not in own_ids]
         merged["rules"] = [*(merged.get("rules") or ()), *added]
         merged["tools"] = [*(merged.get("tools") or ()), *DEFAULT_RULES["tools"]]
-    body = dump_json({"limits": merged, "calls": [*map(_call_fields, calls)]}, sort_keys=False)
+    cases = [{"session": "run", **_call_fields(call)} for call in calls]
+    body = dump_json({"limits": merged, "calls": cases}, sort_keys=False)
     options = _option("guard", guard_file)
-    result = run_command("guard", "evaluate", *options, "-", input=body.encode())
+    result = run_command("guard", "test", *options, "-", input=body.encode())
     results = tuple(_evaluation(call, tool=call["tool"]) for call in result["calls"])
-    for call in result["calls"]:
-        if call["verdict"] == result["verdict"]:
-            return _evaluation(call, tool=call["tool"], calls=results)
+    for verdict in "DENY", "HITL", "ALLOW":
+        for call in result["calls"]:
+            if call["verdict"] == verdict:
+                return _evaluation(call, tool=call["tool"], calls=results)
     return Evaluation("ALLOW", "", "There are no calls.")
 
 

@@ -4,7 +4,7 @@ import { access } from "node:fs/promises";
 
 import { currentRun } from "./current.js";
 import { checkOptions } from "../errors.js";
-import { dumpJson, isRecord, type Json, type JsonObject } from "../json.js";
+import { dumpJson, isRecord, type JsonObject } from "../json.js";
 import { encodeParams } from "../params.js";
 import { formatDollars, type Money } from "../units.js";
 import { DEFAULT_RULES } from "./default-rules.js";
@@ -154,11 +154,13 @@ export async function evaluate(
     limits.rules = [...own, ...DEFAULT_RULES.rules.filter(({ id }) => !isTaken(id))];
     limits.tools = [limits.tools ?? [], DEFAULT_RULES.tools].flat();
   }
-  const input = dumpJson({ limits: limits as JsonObject, calls: calls.map(callFields) }, false);
-  const args = ["guard", "evaluate", ...pathFlag("guard", "guardFile", options.guardFile), "-"];
-  type Output = { verdict: string; calls: (Evaluation & { tool: string })[] };
+  const cases = calls.map((call) => ({ session: "run", ...callFields(call) }));
+  const input = dumpJson({ limits: limits as JsonObject, calls: cases }, false);
+  const args = ["guard", "test", ...pathFlag("guard", "guardFile", options.guardFile), "-"];
+  type Output = { calls: (Evaluation & { tool: string })[] };
   const output = await runCommand<Output>(args, { input });
-  const strictest = output.calls.find(({ verdict }) => verdict === output.verdict);
+  const first = (verdict: string) => output.calls.find((call) => call.verdict === verdict);
+  const strictest = first("DENY") ?? first("HITL") ?? first("ALLOW");
   return {
     ...evaluation(strictest ?? NO_CALLS),
     calls: output.calls.map((call) => ({ ...evaluation(call), tool: call.tool })),
@@ -215,7 +217,7 @@ export async function verifyAudit(
   };
 }
 
-function callFields(call: unknown): Json {
+function callFields(call: unknown): JsonObject {
   if (typeof call === "string") return { tool: "shell", params: { command: call } };
   if (Array.isArray(call) && call.length === 2) call = { tool: call[0], params: call[1] };
   if (!isRecord(call)) throw new TypeError("each call must be an object, a pair or a string");

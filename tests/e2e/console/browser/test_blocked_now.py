@@ -60,14 +60,14 @@ def test_each_block_is_listed_with_a_command_that_lifts_it(signed_in: OpenPage) 
             ("daily", "3/day", "agent", "bot-1"),
             ("prepaid", "3", "org", "acme"),
         ]:
-            cluster.cli("budget", "set", name, amount, f"--each={each}", "--all-orgs")
+            cluster.cli("budget", "set", f"budget/{name}", amount, f"--each={each}")
             cluster.cli(
                 "budget", "adjust", f"budget/{name}", value, "2", "--org=acme", "--reason=x"
             )
             assert call("job", estimate="2.00")["reason"] == "budget_exceeded"
             lift("budget_exhausted", "org/acme", "a call needed 2.00")
             assert call("job", estimate="2.00")["verdict"] == "ALLOW"
-            cluster.cli("budget", "delete", name, "--all-orgs")
+            cluster.cli("budget", "delete", f"budget/{name}")
 
         cluster.put_guard("budget_usd = 3.0")
         cluster.cli("budget", "adjust", f"session/{call('small')['session']}", "2", "--reason=x")

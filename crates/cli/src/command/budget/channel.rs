@@ -1,11 +1,11 @@
 //! `haltgate budget channel`: manages the notification channels that the cluster stores.
 
 use haltgate_client::request_id;
-use haltgate_decision::BudgetName;
-use haltgate_state_machine::row::channel::ChannelId;
-use haltgate_terminal::{input_file, output, CliError};
 use haltgate_conversions::admin::channel::parse_id;
+use haltgate_decision::BudgetName;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_state_machine::row::channel::ChannelId;
+use haltgate_terminal::{CliError, input_file, output};
 use serde_json::{Value, json};
 
 use super::names;

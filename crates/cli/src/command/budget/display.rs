@@ -1,9 +1,9 @@
 //! Prints budgets and balances.
 
 use haltgate_decision::NanoUsd;
-use haltgate_terminal::output::{self, one_line, outln};
 use haltgate_protocol::admin::budget::{format_amount, format_filter, format_limit, unmatched_warning};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::output::{self, one_line, outln};
 use serde_json::{Value, json};
 
 use crate::args::Output;

@@ -1,13 +1,13 @@
 //! Finds the budget that a name on the command line refers to.
 
 use haltgate_client::remote::Remote;
+use haltgate_conversions::admin::budget::budget_id;
 use haltgate_decision::{BudgetName, OrganizationId};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_state_machine::Owner;
 use haltgate_state_machine::row::BudgetId;
-use haltgate_conversions::admin::budget::budget_id;
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use tonic::Code;
 use haltgate_terminal::CliError;
+use tonic::Code;
 
 use crate::args::{BudgetSelection, NamedBudget, RemoteArgs};
 use crate::lookup::{self, Among};
@@ -45,7 +45,7 @@ pub fn organization_and_owner(
 ) -> Result<(Option<OrganizationId>, Owner), CliError> {
     let organization = match &selection.org {
         Some(name) => Some(OrganizationId::parse(name).map_err(CliError::usage)?),
-        None => remote.own_organization().filter(|_| !selection.all_orgs),
+        None => remote.own_organization(),
     };
     let owner = match (&organization, selection.owner.owner) {
         (Some(_), _) => selection.owner.resolve(remote),
@@ -79,11 +79,10 @@ pub async fn find(
     let mut others = list(remote, selection.org.as_deref()).await?;
     others.retain(|other| other.name == args.name);
     let fits = |other: &admin::Budget| match purpose {
-        _ if selection.all_orgs
-            || selection
-                .owner
-                .owner
-                .is_some_and(|owner| other.owner != owner.as_str()) =>
+        _ if selection
+            .owner
+            .owner
+            .is_some_and(|owner| other.owner != owner.as_str()) =>
         {
             false
         }
@@ -116,7 +115,7 @@ pub async fn find(
 pub async fn find_or_new(remote: &Remote, args: &NamedBudget) -> Result<(String, bool), CliError> {
     let id = id(args)?;
     let is_new = get(remote, &id).await?.is_none();
-    if !is_new || args.selection.all_orgs || id != format!("budget/{}", args.name) {
+    if !is_new || id != format!("budget/{}", args.name) {
         return Ok((id, is_new));
     }
     let mut others = list(remote, None).await?;
@@ -128,9 +127,9 @@ pub async fn find_or_new(remote: &Remote, args: &NamedBudget) -> Result<(String,
             "the name {} is ambiguous, because {} exists",
             args.name, first.id
         ))
-        .with_hint(
-            "select an organization with --org, or add --all-orgs for a budget that covers all of them",
-        )),
+        .with_hint(format!(
+            "select an organization with --org, or write {id} for a budget that covers all of them"
+        ))),
     }
 }
 

@@ -8,11 +8,11 @@
 use haltgate_decision::Signals;
 use haltgate_decision::session_labels::Findings;
 use haltgate_pipeline::{OfflineSession, text_kind};
-use haltgate_terminal::{ExitStatus, input_file, CliError};
 use haltgate_protocol::guard_config::presets;
 use haltgate_protocol::proto::shackle::v1::{
     GuardConfig, Inspect, PreExecRequest, PreExecResponse, ToolFact, Verdict,
 };
+use haltgate_terminal::{CliError, ExitStatus, input_file};
 use serde_json::json;
 
 use crate::args::{Check, DirectoryArgs, Output, Preset};
@@ -171,14 +171,13 @@ mod tests {
     use crate::args::{Cli, Command, help_page};
 
     /// The commands that a guarded agent may run.
-    const UNRESTRICTED: [&str; 12] = [
+    const UNRESTRICTED: [&str; 11] = [
         "audit verify",
         "audit verify-proof",
         "check",
         "completions",
         "conformance run",
         "demo",
-        "guard evaluate",
         "guard limits",
         "guard preset",
         "guard test",

@@ -1,27 +1,36 @@
-//! `haltgate guard test`: runs a file of calls against a guard and compares the verdicts with the
+//! `haltgate guard test`: runs a file of calls against a guard, and compares the verdicts with the
 //! expected ones.
 //!
-//! The calls are evaluated in this process, without a cluster.
+//! The calls are evaluated in this process, without a cluster. The SDKs' function `evaluate` uses
+//! this command too.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
+use haltgate_decision::Signals;
 use haltgate_pipeline::OfflineSession;
-use haltgate_terminal::{input_file, output, CliError};
-use haltgate_protocol::proto::shackle::v1::{GuardConfig, PreExecRequest};
+use haltgate_protocol::proto::shackle::v1::{GuardConfig, MachineFacts, PreExecRequest, PreExecResponse};
+use haltgate_terminal::{CliError, input_file, output};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::args::Output;
-use crate::command::guard::files;
+use crate::command::guard::{display_error, files};
+use crate::command::policy::explanation;
 use crate::connection::dollars_to_nanos;
 use crate::error::file_error;
+use crate::results;
+
+/// The maximum size of the calls on standard input.
+const INPUT_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Cases {
     /// The guard file, relative to the test file.
     guard: Option<PathBuf>,
+    /// The limits of a run, which are added to the guard.
+    limits: Option<Map<String, Value>>,
     org: Option<String>,
     agent: Option<String>,
     #[serde(default)]
@@ -38,78 +47,153 @@ struct Case {
     /// new session.
     session: Option<String>,
     tool: String,
-    #[serde(default)]
-    params: Map<String, Value>,
-    #[serde(default)]
-    tags: HashMap<String, String>,
-    #[serde(default)]
-    model: String,
-    #[serde(default)]
-    cwd: String,
-    #[serde(default)]
-    project_dir: String,
+    params: Option<Map<String, Value>>,
+    tags: Option<HashMap<String, String>>,
+    model: Option<String>,
+    cwd: Option<String>,
+    project_dir: Option<String>,
+    machine_facts: Option<Box<MachineFacts>>,
+    /// The cost in US dollars.
     cost: Option<String>,
-    verdict: String,
+    /// The expected verdict.
+    verdict: Option<String>,
+    /// The expected reason.
     reason: Option<String>,
 }
 
-pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), CliError> {
-    let text = input_file::read_text(path)?;
-    let cases: Cases = toml::from_str(&text).map_err(file_error(path))?;
-    let guard = guard.or_else(|| Some(path.parent()?.join(cases.guard.as_ref()?)));
-    let Some(guard) = guard else {
-        let error = CliError::usage("no guard file was specified");
-        return Err(error.with_hint("pass --guard, or set `guard` in the test file"));
-    };
-    let (count, failed) = (cases.calls.len(), failures(cases, &files::read(&guard)?)?);
-    for failure in &failed {
-        output::error(&CliError::failure(failure));
-    }
-    let passed = count - failed.len();
-    let message = format!("{passed} of {count} calls got the expected verdict");
-    output.summary(json!({ "calls": count, "failed": failed }), message);
-    if !failed.is_empty() || count == 0 {
-        return Err(CliError::failure("the policy test failed").context(path.display()));
-    }
-    Ok(())
+#[derive(Default)]
+struct Report {
+    /// The result of each call.
+    calls: Vec<Value>,
+    /// A description of each call whose verdict or reason was unexpected.
+    failed: Vec<String>,
 }
 
-/// Runs the calls and returns a description of each one whose verdict or reason is unexpected.
-fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> {
-    let (mut sessions, mut failed) = (BTreeMap::new(), Vec::new());
+pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), CliError> {
+    let cases: Cases = match path == Path::new("-") {
+        true => serde_json::from_str(&input_file::read_stdin(INPUT_BYTES_MAX)?).map_err(CliError::usage)?,
+        false => toml::from_str(&input_file::read_text(path)?).map_err(file_error(path))?,
+    };
+    let guard = guard.or_else(|| Some(path.parent()?.join(cases.guard.as_ref()?)));
+    if guard.is_none() && cases.limits.is_none() {
+        let error = CliError::usage("no guard file was specified");
+        return Err(error.with_hint("pass --guard, or set `guard` in the test file"));
+    }
+    let guard = guard.as_deref().map(files::read).transpose()?.unwrap_or_default();
+    let guard = with_limits(&guard, cases.limits.clone().unwrap_or_default())?;
+    let report = run_cases(&cases, &guard)?;
+    match output {
+        Output::Json => output::outln!("{}", json!({ "calls": report.calls, "failed": report.failed })),
+        Output::Table => print_report(&cases.calls, &report),
+    }
+    match (cases.calls.is_empty(), report.failed.is_empty()) {
+        (true, _) => Err(CliError::failure("there are no calls").context(path.display())),
+        (false, false) => Err(CliError::failure("the policy test failed").context(path.display())),
+        (false, true) => Ok(()),
+    }
+}
+
+/// Validates the limits of a run, and adds them to a guard that does not have the same keys.
+fn with_limits(guard: &GuardConfig, limits: Map<String, Value>) -> Result<GuardConfig, CliError> {
+    let parse =
+        |value| serde_json::from_value(value).map_err(|error| CliError::usage(error).context("limits"));
+    let mut combined = serde_json::to_value(guard).map_err(display_error)?;
+    if let Some(key) = limits.keys().find(|key| combined.get(key.as_str()).is_some()) {
+        let message = format!("`{key}` is set both in the guard file and in the limits");
+        return Err(CliError::usage(message).with_hint("remove one of them"));
+    }
+    haltgate_conversions::guard_config::limits(&parse(Value::Object(limits.clone()))?)
+        .map_err(CliError::usage)?;
+    output::add_fields(&mut combined, Value::Object(limits));
+    parse(combined)
+}
+
+fn run_cases(cases: &Cases, guard: &GuardConfig) -> Result<Report, CliError> {
+    let (mut sessions, mut report) = (BTreeMap::new(), Report::default());
     let organization = cases.org.as_deref().unwrap_or("local");
-    let agent = cases.agent.as_deref().unwrap_or("agent");
+    let agent = cases.agent.as_deref().unwrap_or("app");
     let open = || OfflineSession::for_user(guard, organization, agent, &cases.team, &cases.user);
-    for (number, case) in (1..).zip(cases.calls) {
+    for (number, case) in (1..).zip(&cases.calls) {
         let label = format!("call {number} ({})", case.tool);
-        let invalid = |failure: haltgate_protocol::RpcError| CliError::usage(format!("{label}: {failure}"));
+        let invalid = |error: haltgate_protocol::RpcError| CliError::usage(error).context(&label);
         // A named session is taken out of the map for the call, and put back afterward.
         let existing = case.session.as_ref().and_then(|name| sessions.remove(name));
         let mut session = existing.map_or_else(open, Ok).map_err(invalid)?;
-        let call = PreExecRequest {
-            tool_name: case.tool,
-            params_json: Value::Object(case.params).to_string().into_bytes(),
-            tags: case.tags,
-            model: case.model,
-            cwd: case.cwd,
-            project_dir: case.project_dir,
-            estimated_cost_nanos: case.cost.as_deref().map(dollars_to_nanos).transpose()?,
-            ..PreExecRequest::default()
-        };
-        let (response, signals) = session.decide(call).map_err(invalid)?;
-        let (verdict, reason) = (response.verdict().as_str_name(), response.reason);
-        if !verdict.eq_ignore_ascii_case(&case.verdict)
-            || case.reason.as_ref().is_some_and(|expected| *expected != reason)
-        {
-            let expected = format!("{} {}", case.verdict, case.reason.unwrap_or_default());
-            failed.push(format!(
-                "{label}: expected {}, got {verdict} {reason} (signals: [{signals}])",
-                expected.trim_end()
-            ));
+        let request = case.request().map_err(|error| error.context(&label))?;
+        let (response, signals) = session.decide(request).map_err(invalid)?;
+        if let Some(mismatch) = case.mismatch(&response, signals) {
+            report.failed.push(format!("{label}: {mismatch}"));
         }
-        sessions.extend(case.session.map(|name| (name, session)));
+        report.calls.push(json!({
+            "call": number,
+            "tool": case.tool,
+            "verdict": response.verdict().as_str_name(),
+            "reason": response.reason,
+            "signals": signals.names(),
+            "offer": session.offer(&response).unwrap_or_default(),
+            "explanation": explanation(&response, signals),
+        }));
+        sessions.extend(case.session.as_ref().map(|name| (name, session)));
     }
-    Ok(failed)
+    Ok(report)
+}
+
+/// Prints the verdicts of the calls that expect nothing, and then the result of the other calls.
+fn print_report(cases: &[Case], report: &Report) {
+    let unchecked = cases
+        .iter()
+        .zip(&report.calls)
+        .filter(|(case, _)| !case.has_expectation());
+    let rows = Vec::from_iter(unchecked.map(|(_, row)| row.clone()));
+    if !rows.is_empty() {
+        results::table(&rows, "call tool verdict reason explanation");
+    }
+    for failure in &report.failed {
+        output::error(&CliError::failure(failure));
+    }
+    let checked = cases.len() - rows.len();
+    if checked > 0 {
+        let passed = checked - report.failed.len();
+        output::outln!("{passed} of {checked} calls got the expected verdict");
+    }
+}
+
+impl Case {
+    fn request(&self) -> Result<PreExecRequest, CliError> {
+        let params = Value::Object(self.params.clone().unwrap_or_default());
+        Ok(PreExecRequest {
+            tool_name: self.tool.clone(),
+            params_json: params.to_string().into_bytes(),
+            tags: self.tags.clone().unwrap_or_default(),
+            model: self.model.clone().unwrap_or_default(),
+            cwd: self.cwd.clone().unwrap_or_default(),
+            project_dir: self.project_dir.clone().unwrap_or_default(),
+            machine_facts: self.machine_facts.clone(),
+            estimated_cost_nanos: self.cost.as_deref().map(dollars_to_nanos).transpose()?,
+            ..PreExecRequest::default()
+        })
+    }
+
+    fn has_expectation(&self) -> bool {
+        self.verdict.is_some() || self.reason.is_some()
+    }
+
+    /// Describes how a response differs from the expected one, if it does.
+    fn mismatch(&self, response: &PreExecResponse, signals: Signals) -> Option<String> {
+        let (verdict, reason) = (response.verdict().as_str_name(), &response.reason);
+        if self
+            .verdict
+            .as_ref()
+            .is_none_or(|expected| expected.eq_ignore_ascii_case(verdict))
+            && self.reason.as_ref().is_none_or(|expected| expected == reason)
+        {
+            return None;
+        }
+        let expected = Vec::from_iter(self.verdict.iter().chain(&self.reason).cloned()).join(" ");
+        Some(format!(
+            "expected {expected}, got {verdict} {reason} (signals: [{signals}])"
+        ))
+    }
 }
 
 #[cfg(test)]
@@ -120,7 +204,7 @@ mod tests {
 
     use haltgate_conversions::guard_config::parse_and_validate;
 
-    use super::{Cases, failures, files};
+    use super::{Cases, files, run_cases};
     use crate::args::Preset;
 
     #[test]
@@ -133,7 +217,9 @@ mod tests {
                 let mut cases: BTreeMap<String, Cases> =
                     toml::from_str(include_str!("../../../tests/presets/calls.toml")).unwrap();
                 let cases = cases.remove(&preset.name()).unwrap();
-                let failed = failures(cases, &parse_and_validate(&guard).unwrap()).unwrap();
+                let failed = run_cases(&cases, &parse_and_validate(&guard).unwrap())
+                    .unwrap()
+                    .failed;
                 assert_eq!(failed, [""; 0], "{preset:?}");
             }
         }
@@ -143,9 +229,9 @@ mod tests {
     fn built_in_catalog_describes_the_tools_of_coding_agents() {
         let guard = parse_and_validate("extends = ['team']\nworkspace = ['.']").unwrap();
         let mut cases: Cases = toml::from_str(include_str!("../../../tests/presets/clients.toml")).unwrap();
-        for case in cases.calls.iter_mut().filter(|case| case.project_dir.is_empty()) {
-            case.project_dir = "/srv/app".to_owned();
+        for case in cases.calls.iter_mut().filter(|case| case.project_dir.is_none()) {
+            case.project_dir = Some("/srv/app".to_owned());
         }
-        assert_eq!(failures(cases, &guard).unwrap(), [""; 0]);
+        assert_eq!(run_cases(&cases, &guard).unwrap().failed, [""; 0]);
     }
 }

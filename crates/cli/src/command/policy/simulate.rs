@@ -1,14 +1,17 @@
 //! `haltgate guard simulate`: shows how a candidate guard would have decided recorded calls.
 
-use haltgate_terminal::output::{self, outln};
 use haltgate_protocol::admin::policy_simulation::VERDICTS;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use serde_json::{Value, json};
 use haltgate_terminal::CliError;
+use haltgate_terminal::output::{self, outln};
+use serde_json::{Value, json};
 
 use crate::args::{Output, SimulatePolicy};
 use crate::command::guard::{files, scopes};
 use crate::results;
+
+/// The most examples that are shown for each kind of change.
+const EXAMPLES_PER_CHANGE: u32 = 5;
 
 pub async fn run(args: SimulatePolicy, output: Output) -> Result<(), CliError> {
     if args.until.is_some_and(|until| until <= args.since) {
@@ -25,7 +28,7 @@ pub async fn run(args: SimulatePolicy, output: Output) -> Result<(), CliError> {
         config: Some(files::read(&args.file)?),
         since_ns: args.since,
         until_ns: args.until.unwrap_or(0),
-        examples: args.examples,
+        examples: EXAMPLES_PER_CHANGE,
     };
     let response = args.remote.connect()?.call(request).await?;
     let calls = response.count(|_| true);
