@@ -12,8 +12,8 @@ use rand::RngExt as _;
 use tonic::Code;
 
 use super::Injection;
-use crate::grpc_requests::{is_allow, multiplexed};
 use crate::cluster::binary;
+use crate::grpc_requests::{is_allow, multiplexed};
 use crate::simulated_hosts::{RPC_TIMEOUT, Testbed, call, net, run_command, wait_for, wait_until};
 
 const AGENT: &str = "org/globex/agent/bot-1";
@@ -112,7 +112,8 @@ pub fn expire_during_stream(ctx: &mut Injection<'_>) {
             let mut client = ShackleDaemonClient::new(pool.channel());
             let responses = futures::stream::iter(client.multiplex(requests.map(multiplexed)).await);
             let responses = responses.flat_map(tonic::Response::into_inner);
-            let allowed = |response: sp::MultiplexResponse| is_allow(&response).then_some(response.correlation_id);
+            let allowed =
+                |response: sp::MultiplexResponse| is_allow(&response).then_some(response.correlation_id);
             responses
                 .filter_map(async |response| allowed(response.ok()?))
                 .collect()

@@ -265,7 +265,10 @@ async fn guard_rules_return_documented_reasons() {
                     ..sp::PostExecNotification::default()
                 };
                 let client = cluster.client("agent").timeout(Duration::from_secs(10));
-                client.post_exec(&failure).await.expect("the report should be accepted");
+                client
+                    .post_exec(&failure)
+                    .await
+                    .expect("the report should be accepted");
             }
         }
         assert_eq!(response.reason, reason, "case {index}: {response:?}");

@@ -126,12 +126,7 @@ fn applied_channel_survives_failover_and_its_url_stays_secret() {
             sender.send(String::from_utf8(request).unwrap()).unwrap();
         }
     });
-    let mut cluster = Cluster::launch(
-        3,
-        &format!(
-            "[notifications]\nprivate_origins = ['{origin}']\n"
-        ),
-    );
+    let mut cluster = Cluster::launch(3, &format!("[notifications]\nprivate_origins = ['{origin}']\n"));
     let apply =
         |path| format!("echo 'channels.chat.url_env = \"URL\"' | URL={origin}/{path} haltgate apply -f -");
     for (line, expected) in [

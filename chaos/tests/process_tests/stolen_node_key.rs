@@ -13,10 +13,10 @@
 use chaos::cluster::Cluster;
 use haltgate_client::{Credentials, request_id};
 use haltgate_decision::{Digest, RequestId};
-use haltgate_state_machine::command::{Engage, HaltMode, Principal, Release, Request};
-use haltgate_state_machine::{Command, Reply};
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use haltgate_protocol::proto::haltgate::peer::v1::peer_client::PeerClient;
+use haltgate_state_machine::command::{Engage, HaltMode, Principal, Release, Request};
+use haltgate_state_machine::{Command, Reply};
 use tonic::transport::Channel;
 
 use crate::hostile_clients_and_peers::channel;

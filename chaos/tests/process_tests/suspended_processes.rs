@@ -209,7 +209,11 @@ async fn stalled_stream_reader_receives_every_response() {
             .expect("the stream should not end");
         match &response.result {
             Some(sp::multiplex_response::Result::Error(error)) => {
-                assert_eq!(tonic::Code::from(error.grpc_code), tonic::Code::Unavailable, "{error:?}");
+                assert_eq!(
+                    tonic::Code::from(error.grpc_code),
+                    tonic::Code::Unavailable,
+                    "{error:?}"
+                );
             }
             _ => assert!(grpc_requests::is_allow(&response), "{response:?}"),
         }

@@ -146,8 +146,7 @@ impl Segment {
         if crc32c::crc32c(body).to_be_bytes() != *checksum {
             return Err(SegmentFormatError::encoding("the checksum does not match"));
         }
-        let (block, seals): (Block, ByteVec) =
-            decode_exact(body)?;
+        let (block, seals): (Block, ByteVec) = decode_exact(body)?;
         let seals = block::decompress(&seals).map_err(SegmentFormatError::encoding)?;
         let entries = block.entries()?;
         let segment = Self {
@@ -177,7 +176,9 @@ fn decode_exact<'b, T: minicbor::Decode<'b, ()>>(bytes: &'b [u8]) -> Result<T, S
     let mut decoder = minicbor::Decoder::new(bytes);
     let value = decoder.decode().map_err(SegmentFormatError::encoding)?;
     if decoder.position() != bytes.len() {
-        return Err(SegmentFormatError::encoding("unexpected bytes after the end of the record"));
+        return Err(SegmentFormatError::encoding(
+            "unexpected bytes after the end of the record",
+        ));
     }
     Ok(value)
 }

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use haltgate_audit::{Entry, Seal};
 use haltgate_archive::{EntryRange, ObjectStorage, Segment};
+use haltgate_audit::{Entry, Seal};
 
 use crate::error::ToolError;
 

@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use futures::TryStreamExt as _;
+use haltgate_archive::{Location, ObjectStorage};
 use haltgate_audit::Entry;
 use haltgate_decision::Digest;
-use haltgate_archive::{Location, ObjectStorage};
-use haltgate_terminal::{file_error, output, progress};
 use haltgate_protocol::audit_export::EntryLine;
+use haltgate_terminal::{file_error, output, progress};
 use object_store::ObjectStoreExt as _;
 use object_store::buffered::BufWriter;
 use object_store::path::Path;

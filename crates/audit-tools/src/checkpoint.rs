@@ -15,9 +15,9 @@ use haltgate_audit::transparency::witness;
 use haltgate_audit::{Checkpoint, Frontier, WitnessKey, canonical_encoding};
 use haltgate_client::remote::{Remote, RemoteOptions};
 use haltgate_connection::files::AtomicFile;
-use haltgate_terminal::{Diagnostic as _, ExitStatus, file_error, output};
 use haltgate_protocol::proto::haltgate::audit::v1 as proto;
 use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_terminal::{Diagnostic as _, ExitStatus, file_error, output};
 
 use crate::error::ToolError;
 use crate::stream::next_entry;

@@ -4,17 +4,17 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use haltgate_archive::key_file::KeyError;
 use axum::http::StatusCode;
+use haltgate_archive::key_file::KeyError;
+use haltgate_archive::{Location, ObjectStorageError};
 use haltgate_audit::ChainError;
 use haltgate_audit::verdict_replay::ReplayMismatch;
 use haltgate_client::OpenError;
 use haltgate_client::remote::RequestError;
 use haltgate_http_client::{CaError, HttpError};
-use haltgate_archive::{Location, ObjectStorageError};
-use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 use haltgate_protocol::ValidationError;
 use haltgate_protocol::audit_export::MalformedFieldError;
+use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 use tonic::Status;
 
 /// The reason why an audit log or a backup could not be read, stored, verified or witnessed.

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use haltgate_audit::{Entry, Kind};
 use haltgate_decision::identity::PROBE_ORGANIZATION;
-use haltgate_terminal::output;
 use haltgate_protocol::agent::nanoseconds;
+use haltgate_terminal::output;
 use serde::{Deserialize, Serialize};
 
 use crate::error::ToolError;

@@ -9,11 +9,11 @@ use haltgate_audit::facts::DecisionInputs;
 use haltgate_audit::{Entry, Kind};
 use haltgate_client::remote::Remote;
 use haltgate_decision::Digest;
-use haltgate_state_machine::Guard;
-use haltgate_terminal::file_error;
 use haltgate_protocol::audit_export::Line;
 use haltgate_protocol::proto::haltgate::admin::v1::GuardsListRequest;
 use haltgate_protocol::proto::haltgate::audit::v1::{AuditGetEntryRequest, AuditSearchRequest};
+use haltgate_state_machine::Guard;
+use haltgate_terminal::file_error;
 
 use crate::error::ToolError;
 

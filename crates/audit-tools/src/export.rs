@@ -7,10 +7,10 @@ use std::path::Path;
 use haltgate_audit::{Entry, PublicKey};
 use haltgate_client::remote::Remote;
 use haltgate_connection::files::AtomicFile;
-use haltgate_terminal::{file_error, progress};
 use haltgate_protocol::audit_export::{EntryLine, KeyLine, Line, SealLine};
 use haltgate_protocol::proto::haltgate::audit::v1 as proto;
 use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_terminal::{file_error, progress};
 use tokio::time::Instant;
 
 use crate::checkpoint;

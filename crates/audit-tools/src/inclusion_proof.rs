@@ -10,8 +10,8 @@ use std::path::Path;
 use haltgate_audit::transparency::merkle::Prover;
 use haltgate_audit::transparency::witness::Inclusion;
 use haltgate_audit::{Checkpoint, Entry, WitnessKey, canonical_encoding};
-use haltgate_terminal::{file_error, input_file};
 use haltgate_protocol::audit_export::{EntryLine, Line};
+use haltgate_terminal::{file_error, input_file};
 use serde_json::json;
 
 use crate::error::ToolError;

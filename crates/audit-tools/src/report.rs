@@ -10,8 +10,8 @@ mod live;
 
 use std::path::PathBuf;
 
-use haltgate_client::remote::Remote;
 use haltgate_archive::Location;
+use haltgate_client::remote::Remote;
 use haltgate_terminal::output;
 use serde::{Deserialize, Serialize};
 

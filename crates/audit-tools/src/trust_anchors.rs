@@ -7,8 +7,8 @@ use std::fmt;
 use std::path::Path;
 
 use haltgate_audit::{Checkpoint, KeyRing, WitnessKey};
-use haltgate_terminal::{file_error, input_file, output};
 use haltgate_protocol::audit_export::{KeyLine, unhex_array};
+use haltgate_terminal::{file_error, input_file, output};
 
 use crate::error::ToolError;
 

@@ -14,12 +14,12 @@
 use std::io::{BufRead, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 
+use haltgate_archive::Location;
 use haltgate_audit::verdict_replay::{Replayed, Replayer};
 use haltgate_audit::{Checkpoint, KeyRing, Start, TrustAnchor, Unsealed, Verified, Verifier, WitnessKey};
 use haltgate_decision::hex;
-use haltgate_archive::Location;
-use haltgate_terminal::{file_error, output, progress};
 use haltgate_protocol::audit_export::{KeyLine, Line, unhex_array};
+use haltgate_terminal::{file_error, output, progress};
 use serde_json::{Value, json};
 
 use self::restore_link::RestoreLinks;

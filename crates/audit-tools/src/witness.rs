@@ -22,9 +22,9 @@ use axum::routing::{get, post};
 use haltgate_audit::transparency::checkpoint::NOTE_BYTES_MAX;
 use haltgate_audit::transparency::witness::{Witness, WitnessError};
 use haltgate_audit::{Checkpoint, Signer, WitnessKey};
+use haltgate_connection::files::AtomicFile;
 use haltgate_decision::Digest;
 use haltgate_http_client::HttpClient;
-use haltgate_connection::files::AtomicFile;
 use haltgate_terminal::{file_error, input_file, output};
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
@@ -174,8 +174,7 @@ impl WitnessServer {
         if !secret.exists() && !latest.exists() {
             AtomicFile::write(&latest, NO_CHECKPOINT.as_bytes()).map_err(file_error(&latest))?;
         }
-        let seed =
-            haltgate_archive::key_file::load_or_create(&secret)?;
+        let seed = haltgate_archive::key_file::load_or_create(&secret)?;
         dir.sync_all().map_err(file_error(&options.dir))?;
         let signer = Signer::from_seed(&seed);
         let witness = Witness {

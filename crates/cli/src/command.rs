@@ -26,9 +26,9 @@ mod setup;
 mod sidecar;
 mod usage;
 
+use haltgate_terminal::CliError;
 use haltgate_terminal::output::outln;
 use tokio::signal::unix::{SignalKind, signal};
-use haltgate_terminal::CliError;
 
 use crate::args::{BudgetCommand, Cli, Command, Conformance, GuardCommand, Status, StatusCommand, help_page};
 use crate::error::file_error;

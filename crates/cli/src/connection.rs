@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
-use haltgate_decision::identity::parse_user;
+use haltgate_client::Credentials;
 use haltgate_client::remote::{
     APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Authentication, Remote, RemoteOptions,
 };
-use haltgate_client::Credentials;
-use haltgate_decision::{NanoUsd, OrganizationId};
 use haltgate_connection::local_node;
+use haltgate_decision::identity::parse_user;
+use haltgate_decision::{NanoUsd, OrganizationId};
 use haltgate_state_machine::Owner;
 use haltgate_terminal::CliError;
 

@@ -20,9 +20,9 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches as _};
 use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
 use haltgate_connection::agent_connection::{enclosing_run, variable};
-use haltgate_local_node::dev_node::{RunningDevNode, client_credentials};
 use haltgate_connection::local_node::{self, LocalNode};
-use haltgate_terminal::{output, CliError};
+use haltgate_local_node::dev_node::{RunningDevNode, client_credentials};
+use haltgate_terminal::{CliError, output};
 
 use crate::args::{Cli, Command, DEV_DIR, StatusCommand, help_page};
 use crate::command::context;

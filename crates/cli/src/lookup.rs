@@ -19,11 +19,11 @@ use std::time::{Duration, Instant};
 
 use haltgate_client::remote::Remote;
 use haltgate_decision::{AttributeValue, Attribution};
-use haltgate_state_machine::SessionOwner;
-use haltgate_terminal::{output, CliError};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditFindSessionsResponse};
 use haltgate_protocol::proto::shackle::v1::SessionStatus;
+use haltgate_state_machine::SessionOwner;
+use haltgate_terminal::{CliError, output};
 
 pub const SESSION_ID_PREFIX: &str = "ses_";
 const APPROVAL_ID_PREFIX: &str = "apr_";

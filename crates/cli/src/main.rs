@@ -22,7 +22,7 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ErrorKind};
 use haltgate_coding_agents::BLOCK_STATUS;
-use haltgate_terminal::{output, CliError};
+use haltgate_terminal::{CliError, output};
 
 use crate::args::Command;
 

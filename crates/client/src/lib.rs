@@ -87,6 +87,7 @@ mod watch_streams;
 pub use bearer_token::{TokenFile, TokenSource};
 pub use client::{Client, Settlement};
 pub use connection_pool::Pool;
+pub use haltgate_audit::Ticket;
 pub use haltgate_decision::NanoUsd;
 pub use haltgate_guarded_call::{
     ALREADY_ALLOWED, AllowedCall, Attempt, Call, Denial, GuardedSession, OutcomeReport, Registration,
@@ -94,7 +95,6 @@ pub use haltgate_guarded_call::{
     relay_token, request_id,
 };
 pub use haltgate_protocol::RpcError;
-pub use haltgate_audit::Ticket;
 pub use haltgate_protocol::agent::ticket_origin;
 pub use haltgate_protocol::proto::shackle::v1::{GuardConfig, ToolList};
 pub use status::error_detail;

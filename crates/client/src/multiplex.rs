@@ -101,7 +101,10 @@ impl Streams {
             Outcome::PreExec(verdict) => Box::new(Response::new(verdict)),
             Outcome::PostExec(result) => {
                 let charged = NanoUsd::new(result.charged_nanos);
-                Box::new(haltgate_protocol::agent::report::response(charged, result.warnings))
+                Box::new(haltgate_protocol::agent::report::response(
+                    charged,
+                    result.warnings,
+                ))
             }
             Outcome::Error(error) => return Some(Err(to_status(error))),
         };

@@ -199,7 +199,8 @@ impl ServerCertVerifier for NodeVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        haltgate_protocol::cert_chain_limit::check(intermediates).map_err(|error| OtherError(Arc::new(error)))?;
+        haltgate_protocol::cert_chain_limit::check(intermediates)
+            .map_err(|error| OtherError(Arc::new(error)))?;
         verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(end_entity)?,
             &self.roots,

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use haltgate_archive::{EntryRange, ObjectStorage, ObjectStorageError, Segment, StoredSegment};
 use haltgate_audit::{Entry, Seal};
 use haltgate_store::{History, StateReader, StoreError};
-use haltgate_archive::{EntryRange, ObjectStorage, ObjectStorageError, Segment, StoredSegment};
 use parking_lot::Mutex;
 
 /// The number of decoded segments that all readers share. Each takes about 10 MB.

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use haltgate_decision::OrganizationId;
 use haltgate_decision::identity::PROBE_ORGANIZATION;
-use haltgate_state_machine::{Command, Reply};
-use haltgate_store::Member;
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use haltgate_protocol::proto::haltgate::peer::v1::probe_response::Outcome;
+use haltgate_state_machine::{Command, Reply};
+use haltgate_store::Member;
 
 use crate::error::Unavailable;
 use crate::proposal::batcher::Priority;

@@ -3,9 +3,9 @@
 //! None of these errors is a verdict. A caller must not execute a tool call after receiving one,
 //! and in general it cannot assume that its command was not applied.
 
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use haltgate_state_machine::{Refusal, Reply};
 use haltgate_store::{Member, StoreError};
-use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use openraft::errors::Fatal;
 
 /// The reason why a proposal or a read returned no result. The caller may retry on any node until

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::Timestamp;
-use haltgate_store::{Member, StateView, injected_bug};
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_store::{Member, StateView, injected_bug};
 use openraft::ReadPolicy;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;

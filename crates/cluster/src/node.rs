@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::{DurationNs, SessionId, Timestamp};
+use haltgate_limits::QuotaPool;
 use haltgate_state_machine::{Command, Reply};
 use haltgate_store::{DiskSpace, Member, Progress, StateReader, StateView};
 use tokio::sync::watch;
-use haltgate_limits::QuotaPool;
 
 use crate::audit_log::AuditLog;
 use crate::audit_signing_key::SigningKey;

@@ -9,8 +9,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_store::Member;
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_store::Member;
 use tokio::time::Instant;
 use tonic::Status;
 

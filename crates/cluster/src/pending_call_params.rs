@@ -18,10 +18,10 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use haltgate_decision::params::secret::MarkedParams;
 use haltgate_decision::{ApprovalId, Digest, OrganizationId};
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use haltgate_state_machine::Event;
 use haltgate_state_machine::row::{Approval, ApprovalStatus, Read as _};
 use haltgate_store::{ParamsKind, PendingParams, StoreError};
-use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::replica::Replica;

@@ -25,15 +25,15 @@ use futures::future::join_all;
 use haltgate_decision::params::RECORDED_BYTES_MAX;
 use haltgate_decision::params::secret::MarkedParams;
 use haltgate_decision::{ApprovalId, Digest, DurationNs, SessionId, Timestamp, ToolName};
+use haltgate_limits::{Permit, QuotaKey, QuotaPool};
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use haltgate_state_machine::recorded_call::{CallAttributes, CallQuery, RecordedCall, RedactedInputs, Stage};
 use haltgate_state_machine::row::{Cluster, Erasure, Fault, Read as _, Session};
 use haltgate_store::{Cursor, RECORDS_PER_BATCH, RecordedArguments, StoreError};
-use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
-use haltgate_limits::{Permit, QuotaKey, QuotaPool};
 
 use crate::replica::Replica;
 use crate::status::MemberStatus;

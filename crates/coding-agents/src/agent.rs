@@ -10,8 +10,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use haltgate_terminal::output;
 use haltgate_protocol::ValidationError;
+use haltgate_terminal::output;
 use serde_json::Value;
 
 pub use self::event::{AgentFields, McpContext, member};

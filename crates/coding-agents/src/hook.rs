@@ -20,11 +20,11 @@ use std::time::Duration;
 
 use futures::future::select_all;
 use haltgate_client::relay_token;
+use haltgate_connection::agent_connection::{AgentConnection, Announcement, ConnectionOptions, RemoteCaller};
 use haltgate_decision::denial_text::ALTERNATIVE_LABEL;
 use haltgate_http_api::Decision;
-use haltgate_connection::agent_connection::{AgentConnection, Announcement, ConnectionOptions, RemoteCaller};
-use haltgate_terminal::{input_file, output};
 use haltgate_protocol::RpcError;
+use haltgate_terminal::{input_file, output};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -288,7 +288,11 @@ impl HookCall<'_> {
                 .to_owned(),
         });
         Ok(if tool_event::stops_turn(&decision) {
-            let notice = format!("{}{}", tool_event::stop_reason(&decision), self.resume_hint(&decision));
+            let notice = format!(
+                "{}{}",
+                tool_event::stop_reason(&decision),
+                self.resume_hint(&decision)
+            );
             Reply::Stop { message, notice }
         } else {
             self.pending_reply(&decision).unwrap_or(Reply::Deny(message))

@@ -177,7 +177,9 @@ impl InstalledHook {
     /// Checks the fields that surround the command.
     fn check_handler(&mut self, agent: AgentRef, handler: &Handler<'_>) {
         let repair = agent.fail_closed_repair(&self.file, handler.value);
-        if self.level == Level::Managed && let Some(repair) = &repair {
+        if self.level == Level::Managed
+            && let Some(repair) = &repair
+        {
             // `setup` cannot repair managed settings, but this command can.
             self.problems.push(HookProblem {
                 problem: "the hook fails open, because the tool runs if the hook gives no answer".to_owned(),

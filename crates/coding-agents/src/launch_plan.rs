@@ -91,7 +91,12 @@ impl StartedAgent {
             hook: self.hook.as_ref(),
             dir,
         });
-        let added = added.map_err(|error| CliError::failure(format!("cannot write settings for {}: {error}", self.kind.title())))?;
+        let added = added.map_err(|error| {
+            CliError::failure(format!(
+                "cannot write settings for {}: {error}",
+                self.kind.title()
+            ))
+        })?;
         variables.extend(added.variables);
         let position = self.start + added.position;
         words.splice(position..position, added.arguments);
@@ -101,5 +106,7 @@ impl StartedAgent {
 
 /// Adds the upstreams of the agents that have their own base URL variable.
 pub fn agent_redirects(upstreams: &mut Upstreams) -> Vec<BaseUrlVariable> {
-    agents::all().filter_map(|agent| agent.base_url_variable(upstreams)).collect()
+    agents::all()
+        .filter_map(|agent| agent.base_url_variable(upstreams))
+        .collect()
 }

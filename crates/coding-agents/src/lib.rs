@@ -22,8 +22,8 @@
 mod agent;
 mod agents;
 pub mod base_urls;
-pub mod hook_check;
 pub mod hook;
+pub mod hook_check;
 mod installed_hooks;
 pub mod key_helper;
 pub mod launch_plan;
@@ -36,6 +36,6 @@ mod tool_event;
 
 pub use agent::{ApprovalPrompt, BLOCK_STATUS, HookOrigin, HookProblem, RedirectError};
 pub use agents::{SupportedAgent, session_id_from_environment};
-pub use settings::{NODE_CA_VARIABLE, SettingsError};
 pub use settings::file_change::FileChange;
 pub use settings::shell::quote;
+pub use settings::{NODE_CA_VARIABLE, SettingsError};

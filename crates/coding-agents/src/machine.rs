@@ -27,9 +27,9 @@ use haltgate_decision::tool_catalog::{Kind, Tool};
 use haltgate_inspect::machine::{Machine, WriteKind, may_need_facts};
 use haltgate_inspect::{Context, Inspectors};
 use haltgate_protocol::agent::machine_facts;
+use haltgate_protocol::guard_config::catalog::parse_catalog;
 use haltgate_protocol::guard_config::presets;
 use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_protocol::guard_config::catalog::parse_catalog;
 
 use self::new_files::NewFiles;
 use crate::tool_event::{Event, Phase};

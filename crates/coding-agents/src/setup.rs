@@ -22,13 +22,13 @@ use std::path::{Path, PathBuf};
 
 use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::{Client, request_id};
-use haltgate_decision::Digest;
 use haltgate_connection::agent_connection::{AgentConnection, Cluster, ConnectionOptions};
 use haltgate_connection::files::{AtomicFile, create_private_dir};
 use haltgate_connection::local_node::{AGENT_SCOPE, state_dir};
-use haltgate_terminal::{file_error, output};
+use haltgate_decision::Digest;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_terminal::{file_error, output};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::{Code, Status};

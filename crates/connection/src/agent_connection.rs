@@ -17,12 +17,12 @@ use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::{Client, Credentials, attempt_token, request_id};
 use haltgate_decision::Digest;
 use haltgate_decision::identity::Identity;
-use haltgate_terminal::input_file;
+use haltgate_protocol::guard_config::presets;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1::GuardConfig;
+use haltgate_terminal::input_file;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
-use haltgate_protocol::guard_config::presets;
 
 pub use self::error::ConnectionError;
 pub use self::remote_caller::RemoteCaller;

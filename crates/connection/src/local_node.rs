@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use haltgate_client::{Client, Credentials, Pool, request_id};
-use haltgate_terminal::{FileError, file_error, output};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{FileError, file_error, output};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use tokio::process::Command;

@@ -20,9 +20,9 @@ use std::{fmt, slice};
 
 use futures::future::BoxFuture;
 use haltgate_client::{Client, TokenSource, request_id};
-use haltgate_terminal::{file_error, output};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::rpc::Unary;
+use haltgate_terminal::{file_error, output};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tonic::{Code, Status};

@@ -32,6 +32,12 @@ mod time_zone;
 pub mod usage;
 
 use haltgate_decision::{CredentialId, Digest, DurationNs, GuardId, Timestamp};
+use haltgate_protocol::agent::{labels, nanoseconds};
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::proto::shackle::v1::GuardConfig;
+use haltgate_protocol::validate::{
+    ValidationError, bounded, id, parse_enum, reject, text_or_empty, visible_name,
+};
 use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{
     ClearLabels, ControlSession, EndConsole, Engage, IssueCredential, Principal, PutGuard, Release,
@@ -41,10 +47,6 @@ use haltgate_state_machine::query::SessionFilter;
 use haltgate_state_machine::row::price::PriceFile;
 use haltgate_state_machine::row::{Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
 use haltgate_state_machine::{Guard, GuardScope, Scope, ScopeId};
-use haltgate_protocol::agent::{labels, nanoseconds};
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::proto::shackle::v1::GuardConfig;
-use haltgate_protocol::validate::{ValidationError, bounded, id, parse_enum, reject, text_or_empty, visible_name};
 
 use crate::agent::session_id;
 use crate::enum_map::read_session_status;

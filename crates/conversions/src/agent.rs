@@ -26,28 +26,31 @@ use std::collections::HashMap;
 
 use haltgate_audit::facts::Software;
 use haltgate_decision::breaker::session_limits::has_error_signal;
-use haltgate_decision::machine_facts::MachineFacts;
-use haltgate_decision::params::json::Value;
-use haltgate_decision::params::secret::{self, POINTERS_MAX, POINTER_BYTES_MAX};
-use haltgate_decision::params::PARAMS_BYTES_MAX;
-use haltgate_decision::{
-    AgentId, ApprovalId, AttemptToken, Digest, DurationNs, GuardId, NanoUsd, OrganizationId, Period,
-    Reason, ReasonClass, RequestId, SessionId, SessionKey, Timestamp, ToolName, Verdict, params,
-};
-use haltgate_state_machine::Owner;
-use haltgate_state_machine::command::{EndSession, Params, PreExec, Principal, Register};
 use haltgate_decision::identity::AgentPattern;
-use haltgate_state_machine::reply::{Registered, VerdictReply};
-use haltgate_state_machine::row::balance::BalanceStatus;
-use haltgate_state_machine::row::budget::UNLIMITED;
-use unicode_normalization::is_nfkc;
-use unicode_security::{MixedScript as _, skeleton};
+use haltgate_decision::machine_facts::MachineFacts;
+use haltgate_decision::params::PARAMS_BYTES_MAX;
+use haltgate_decision::params::json::Value;
+use haltgate_decision::params::secret::{self, POINTER_BYTES_MAX, POINTERS_MAX};
+use haltgate_decision::{
+    AgentId, ApprovalId, AttemptToken, Digest, DurationNs, GuardId, NanoUsd, OrganizationId, Period, Reason,
+    ReasonClass, RequestId, SessionId, SessionKey, Timestamp, ToolName, Verdict, params,
+};
 use haltgate_protocol::agent::{RENEWED_HOLDS_MAX, machine_facts, nanoseconds, verdict};
 use haltgate_protocol::error::RpcError;
 use haltgate_protocol::money;
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::protocol_version::{Version, negotiate};
-use haltgate_protocol::validate::{DIRECTORY_BYTES_MAX, ValidationError, bounded, bounded_pairs, id, is_visible, max_items, optional, reject, text_or_empty, visible_name};
+use haltgate_protocol::validate::{
+    DIRECTORY_BYTES_MAX, ValidationError, bounded, bounded_pairs, id, is_visible, max_items, optional,
+    reject, text_or_empty, visible_name,
+};
+use haltgate_state_machine::Owner;
+use haltgate_state_machine::command::{EndSession, Params, PreExec, Principal, Register};
+use haltgate_state_machine::reply::{Registered, VerdictReply};
+use haltgate_state_machine::row::balance::BalanceStatus;
+use haltgate_state_machine::row::budget::UNLIMITED;
+use unicode_normalization::is_nfkc;
+use unicode_security::{MixedScript as _, skeleton};
 
 use crate::enum_map;
 use crate::guard_config::effective_config;
@@ -337,10 +340,7 @@ struct Inspected<'m> {
 }
 
 /// Inspects the parameters and compares them with the digest that the agent sent, if there is one.
-fn inspect<'m>(
-    claimed_digest: &[u8],
-    params_json: &'m [u8],
-) -> Result<Inspected<'m>, ValidationError> {
+fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected<'m>, ValidationError> {
     let claimed_digest = match Digest::from_slice(claimed_digest) {
         None if !claimed_digest.is_empty() => {
             return reject("tool_params_hash", "must be a SHA-256 digest of 32 bytes");

@@ -4,10 +4,10 @@ use haltgate_audit::Kind;
 use haltgate_decision::{
     AgentId, ApprovalId, Attribution, OrganizationId, SessionKey, Timestamp, ToolName, Verdict,
 };
-use haltgate_state_machine::Scope;
 use haltgate_protocol::audit::parse_verdict;
 use haltgate_protocol::proto::haltgate::audit::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, bounded, max_items, optional, reject};
+use haltgate_state_machine::Scope;
 
 use crate::pagination::{Page, page};
 use crate::scope::owner_scope;
@@ -181,7 +181,11 @@ fn text(field: &'static str, value: &str) -> Result<Option<String>, ValidationEr
 }
 
 fn attributes(pairs: &[String]) -> Result<Vec<String>, ValidationError> {
-    max_items("attributes", pairs.len(), haltgate_protocol::attribution::TAGS_MAX)?;
+    max_items(
+        "attributes",
+        pairs.len(),
+        haltgate_protocol::attribution::TAGS_MAX,
+    )?;
     let is_valid =
         |pair: &String| !pair.is_empty() && !pair.contains(',') && pair.parse::<Attribution>().is_ok();
     match pairs.iter().all(is_valid) {

@@ -1,12 +1,12 @@
 //! Conversion of the enums in guards, sessions and verdicts.
 
-use haltgate_decision::facts::Mode;
 use haltgate_decision::ReasonClass;
+use haltgate_decision::facts::Mode;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::validate::ValidationError;
 use haltgate_state_machine::row::outcome::UnresolvedPolicy;
 use haltgate_state_machine::row::{RecordArguments, SessionStatus};
 use haltgate_state_machine::{BudgetScope, LatchScope, PauseScope, TripPolicy, Unsettled};
-use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_protocol::validate::ValidationError;
 
 use crate::guard_config::setting::Setting;
 

@@ -21,6 +21,10 @@ pub mod source;
 use std::collections::BTreeMap;
 
 pub use self::limits::key as setting_key;
+use haltgate_protocol::guard_config::{file, presets};
+use haltgate_protocol::proto::DESCRIPTORS;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::validate::ValidationError;
 use haltgate_state_machine::{Guard, SettingSet};
 pub use limits::limits;
 use presence::{Field, require};
@@ -28,10 +32,6 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::{Label, Type};
 use setting::Setting;
-use haltgate_protocol::guard_config::{file, presets};
-use haltgate_protocol::proto::DESCRIPTORS;
-use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_protocol::validate::ValidationError;
 
 /// Parses and validates a guard, and adds the content of the presets that it extends. For
 /// optimistic concurrency control, `version` may name the stored version that this guard replaces.

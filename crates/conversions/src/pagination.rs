@@ -3,8 +3,8 @@
 use std::str::FromStr;
 
 use haltgate_decision::{IdError, OrganizationId};
-pub use haltgate_state_machine::query::Page;
 use haltgate_protocol::validate::{ValidationError, reject};
+pub use haltgate_state_machine::query::Page;
 
 /// The page size that is used if a request specifies 0.
 const PAGE_DEFAULT: u32 = 100;

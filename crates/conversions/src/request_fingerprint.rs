@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, HashMap};
 
 use haltgate_decision::{Digest, NanoUsd, RequestId};
-use haltgate_state_machine::command::Request;
 use haltgate_protocol::validate::{ValidationError, id};
+use haltgate_state_machine::command::Request;
 
 /// The domain separator of fingerprints.
 ///

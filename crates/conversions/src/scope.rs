@@ -2,8 +2,8 @@
 
 use std::str::FromStr;
 
-use haltgate_state_machine::{InvalidScope, Scope};
 use haltgate_protocol::validate::{ValidationError, reject};
+use haltgate_state_machine::{InvalidScope, Scope};
 
 /// Parses the `scope` field of a request as a halt scope, a guard scope or a scope ID.
 pub fn parse_scope<T: FromStr<Err = InvalidScope>>(text: &str) -> Result<T, ValidationError> {

@@ -2,7 +2,10 @@
 
 mod spiffe;
 
-pub use self::spiffe::{AgentPattern, Identity, IdentityError, Name, PROBE_ORGANIZATION, Role, SIDECAR_AGENTS_MAX, organization_id, parse_uri};
+pub use self::spiffe::{
+    AgentPattern, Identity, IdentityError, Name, PROBE_ORGANIZATION, Role, SIDECAR_AGENTS_MAX,
+    organization_id, parse_uri,
+};
 
 /// Parses a user's identity into its organization and role. The organization is `None` for a
 /// cluster-wide role. Returns `None` for agents, nodes and malformed names.

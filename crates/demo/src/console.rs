@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_local_node::{config_error, private_node};
 use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use haltgate_client::{Client, Credentials};
 use haltgate_connection::files::{RuntimeDir, write_private_file};
-use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole};
 use haltgate_connection::pki::{CertificateAuthority, CertificateSpec};
 use haltgate_connection::{STARTUP_TIMEOUT, local_cluster};
-use haltgate_server::{Clock as _, Config, PrivateNode, PrivateOptions, SystemClock};
+use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole};
+use haltgate_local_node::{config_error, private_node};
 use haltgate_protocol::proto::haltgate::audit::v1::AuditSearchRequest;
+use haltgate_server::{Clock as _, Config, PrivateNode, PrivateOptions, SystemClock};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::signal::unix::{SignalKind, signal};
@@ -100,7 +100,8 @@ pub async fn run(on_ready: impl FnOnce(&Access)) -> Result<(), DemoError> {
 }
 
 async fn start_node(files: &Files, clock: Arc<DemoClock>) -> Result<PrivateNode, DemoError> {
-    let mut config = Config::parse(SETTINGS, Path::new("demo"), &files.dir, std::iter::empty()).map_err(config_error)?;
+    let mut config =
+        Config::parse(SETTINGS, Path::new("demo"), &files.dir, std::iter::empty()).map_err(config_error)?;
     // `haltgate console --link` needs the node's own console.
     config.listen.https = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     files.issue_as("node/1", "node", &local_cluster::hosts())?;

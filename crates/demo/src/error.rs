@@ -5,16 +5,16 @@ use std::io;
 use haltgate_audit_tools::ToolError;
 use haltgate_client::OpenError;
 use haltgate_client::remote::RequestError;
+use haltgate_connection::pki::PkiError;
+use haltgate_conversions::guard_config::GuardFileError;
 use haltgate_decision::MoneyError;
 use haltgate_http_client::BuildError;
-use haltgate_terminal::{CliError, Diagnostic, ExitStatus, FileError};
 use haltgate_local_node::loopback_console::ConsoleError;
-use haltgate_connection::pki::PkiError;
 use haltgate_proxy::StartError;
 use haltgate_server::RunError;
+use haltgate_terminal::{CliError, Diagnostic, ExitStatus, FileError};
 use tokio::task::JoinError;
 use tonic::Status;
-use haltgate_conversions::guard_config::GuardFileError;
 
 /// The reason why a demonstration, or one of its simulated tasks, failed.
 #[derive(Debug, thiserror::Error)]

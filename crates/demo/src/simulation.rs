@@ -14,13 +14,13 @@ use std::sync::Arc;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::{Client, request_id};
+use haltgate_conversions::guard_config::parse_and_validate;
 use haltgate_decision::{DurationNs, NanoUsd};
-use haltgate_server::Clock as _;
-use haltgate_terminal::{output, progress};
 use haltgate_protocol::admin::budget::set_request;
 use haltgate_protocol::proto::haltgate::admin::v1::{self as admin, ApprovalDecision};
+use haltgate_server::Clock as _;
+use haltgate_terminal::{output, progress};
 use tokio::task::JoinSet;
-use haltgate_conversions::guard_config::parse_and_validate;
 
 use self::clock::DemoClock;
 use self::schedule::{Calendar, Event};

@@ -8,12 +8,12 @@ use haltgate_audit_tools::export;
 use haltgate_audit_tools::verify::{TrustedInputs, verify};
 use haltgate_client::remote::Remote;
 use haltgate_client::{Call, Client, GuardedSession, Registration, RunError, ToolOutput, request_id};
-use haltgate_decision::NanoUsd;
 use haltgate_connection::local_node::executable;
+use haltgate_decision::NanoUsd;
 use haltgate_local_node::process_cluster::{CLUSTER_READY_TIMEOUT, ProcessCluster};
-use haltgate_terminal::{CliError, file_error, input_file};
 use haltgate_protocol::admin::budget::set_request;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{CliError, file_error, input_file};
 use serde_json::json;
 
 use crate::error::{DemoError, FailedCheck};

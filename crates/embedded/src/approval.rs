@@ -1,7 +1,7 @@
 //! The approval requests that a program receives, and the decisions that it can return.
 
-use haltgate_decision::NanoUsd;
 use haltgate_conversions::admin::approval::{describe_findings, mask_secrets};
+use haltgate_decision::NanoUsd;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::Value;
 

@@ -10,11 +10,11 @@ use std::{fmt, io, thread};
 use haltgate_audit::Signer;
 use haltgate_decision::{ApprovalId, NanoUsd};
 use haltgate_pipeline::{MemoryNode, random_bytes};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::shackle::v1::{ApprovalStatus, BudgetScope, GuardConfig, ToolList};
 use haltgate_state_machine::command::RegisterKey;
 use haltgate_state_machine::row::Read;
 use haltgate_state_machine::{Command, Guard};
-use haltgate_protocol::RpcError;
-use haltgate_protocol::proto::shackle::v1::{ApprovalStatus, BudgetScope, GuardConfig, ToolList};
 
 use crate::approval::{ApprovalRequest, Decision};
 use crate::audit_log::{AuditLog, Storage};
@@ -209,7 +209,9 @@ fn load_guard(
     let mut config = match source {
         None => GuardConfig::default(),
         Some(GuardSource::Config(config)) => *config,
-        Some(GuardSource::Toml(text)) => haltgate_protocol::guard_config::file::parse(&text).map_err(invalid)?,
+        Some(GuardSource::Toml(text)) => {
+            haltgate_protocol::guard_config::file::parse(&text).map_err(invalid)?
+        }
         Some(GuardSource::File(path)) => {
             let text =
                 std::fs::read_to_string(&path).map_err(|cause| BuildError::GuardFile(path.clone(), cause))?;

@@ -5,14 +5,14 @@ use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_guarded_call::{Backend, BackendFuture, GuardedSession, Registration, request_id};
-use haltgate_state_machine::query;
-use haltgate_protocol::RpcError;
 use haltgate_conversions::admin::usage;
 use haltgate_conversions::agent::session::DetailLevel;
+use haltgate_conversions::session_not_found;
+use haltgate_guarded_call::{Backend, BackendFuture, GuardedSession, Registration, request_id};
+use haltgate_protocol::RpcError;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_conversions::session_not_found;
+use haltgate_state_machine::query;
 
 use crate::approval::Decision;
 use crate::engine::{Engine, admin_principal};
@@ -77,7 +77,8 @@ impl Haltgate {
     /// `reason` is for the audit log. It is shortened if it is too long, and may be empty.
     pub fn engage_kill_switch(&self, reason: &str) -> Result<(), RpcError> {
         // An invalid reason must not keep the program from stopping.
-        let (reason, _) = reason.split_at(reason.floor_char_boundary(haltgate_conversions::admin::REASON_BYTES_MAX));
+        let (reason, _) =
+            reason.split_at(reason.floor_char_boundary(haltgate_conversions::admin::REASON_BYTES_MAX));
         let reason = if reason.is_empty() {
             "no reason was given"
         } else {
@@ -254,10 +255,11 @@ impl Backend for Handle {
         Box::pin(ready(self.0.execute(|state| {
             let id = haltgate_conversions::agent::session_id(session)?;
             let found = query::session_view(state.node.rows(), &id, state.node.index());
-            let found = found
-                .map_err(RpcError::internal)?
-                .ok_or_else(session_not_found)?;
-            Ok(haltgate_conversions::agent::session::state(&found, DetailLevel::Full))
+            let found = found.map_err(RpcError::internal)?.ok_or_else(session_not_found)?;
+            Ok(haltgate_conversions::agent::session::state(
+                &found,
+                DetailLevel::Full,
+            ))
         })))
     }
 

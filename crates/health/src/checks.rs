@@ -7,14 +7,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use haltgate_client::remote::{Authentication, Remote, RemoteOptions, RequestError};
 use haltgate_coding_agents::quote;
-use haltgate_terminal::output;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
 use haltgate_protocol::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
 use haltgate_protocol::proto::shackle::v1::GuardMode;
+use haltgate_terminal::output;
 
-use crate::status;
 use crate::problem::Problem;
+use crate::status;
 
 /// API keys and service tokens that expire within this period are reported, so a weekly check finds
 /// them in time.

@@ -11,9 +11,9 @@
 
 mod checks;
 mod error;
-pub mod status;
 pub mod price_table;
 mod problem;
+pub mod status;
 
 pub use checks::check_cluster;
 pub use error::QueryError;

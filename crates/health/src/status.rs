@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use haltgate_client::remote::{Remote, RemoteOptions};
-use haltgate_protocol::proto::haltgate::admin::v1::{self as admin, ClusterStatusRequest, ClusterStatusResponse};
 use haltgate_protocol::admin::block_title;
+use haltgate_protocol::proto::haltgate::admin::v1::{
+    self as admin, ClusterStatusRequest, ClusterStatusResponse,
+};
 
 use crate::error::QueryError;
 use crate::problem::Problem;

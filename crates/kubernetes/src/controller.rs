@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 
 use haltgate_client::remote::Remote;
 use haltgate_client::{Credentials, request_id};
-use haltgate_terminal::output;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::output;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -19,7 +19,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::api::{Api, Kind, number, text};
 use crate::error::KubernetesError;
 use crate::plan::{Marker, Observation, Pod, Step};
-use crate::release::{CLUSTER_ID_KEY, ISSUER_KEY, NODES_MAX, REMOVING_KEY, RESTORE_KEY, Release, wildcard_address};
+use crate::release::{
+    CLUSTER_ID_KEY, ISSUER_KEY, NODES_MAX, REMOVING_KEY, RESTORE_KEY, Release, wildcard_address,
+};
 use crate::workload_identity::WorkloadIdentity;
 
 /// The port of the pod's readiness probe. It opens when the cluster first has the requested voters,

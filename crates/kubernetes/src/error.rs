@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use haltgate_client::OpenError;
 use haltgate_client::remote::RequestError;
-use haltgate_http_client::BuildError;
 use haltgate_connection::pki::PkiError;
+use haltgate_http_client::BuildError;
 use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 use reqwest::{Method, Url};
 use x509_parser::error::{PEMError, X509Error};
@@ -88,10 +88,9 @@ impl KubernetesError {
 impl Diagnostic for KubernetesError {
     fn exit_status(&self) -> ExitStatus {
         match self {
-            Self::NotInPod(_)
-            | Self::ApiAddress(_)
-            | Self::ApiClient(_)
-            | Self::TtlTooLong => ExitStatus::Usage,
+            Self::NotInPod(_) | Self::ApiAddress(_) | Self::ApiClient(_) | Self::TtlTooLong => {
+                ExitStatus::Usage
+            }
             _ => self.inner().map_or(ExitStatus::Failure, Diagnostic::exit_status),
         }
     }

@@ -6,9 +6,9 @@
 use base64ct::{Base64UrlUnpadded, Encoding as _};
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
+use haltgate_protocol::admin::CHART_ISSUER;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
-use haltgate_protocol::admin::CHART_ISSUER;
 
 use crate::api::{Api, Kind, own_token, text};
 use crate::error::KubernetesError;
@@ -122,7 +122,10 @@ mod tests {
         for url in ["https://oidc.eks.example/id/1", "kubernetes.default.svc"] {
             let claims = Base64UrlUnpadded::encode_string(format!(r#"{{"iss":"{url}"}}"#).as_bytes());
             let issuer = identity.issuer(&format!("e30.{claims}.c2ln")).unwrap();
-            assert_eq!(haltgate_conversions::admin::issuer::parse(&issuer).unwrap().url, url);
+            assert_eq!(
+                haltgate_conversions::admin::issuer::parse(&issuer).unwrap().url,
+                url
+            );
         }
         assert_eq!(identity.issuer("e30.e30.c2ln"), None);
     }

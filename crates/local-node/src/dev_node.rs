@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use haltgate_client::remote::{AGENT_RPC_TIMEOUT, APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use haltgate_client::{Credentials, request_id};
-use haltgate_server::{Config, RunError};
-use haltgate_terminal::{FileError, file_error, CliError};
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use serde::{Deserialize, Serialize};
+use haltgate_connection::STARTUP_TIMEOUT;
 use haltgate_connection::files::{self, ProcessFile, RuntimeDir, open_if_locked};
 use haltgate_connection::local_cluster::{self, DEFAULT_BASE_PORT, DEV_SETTINGS};
 use haltgate_connection::local_node::{executable, state_dir};
-use haltgate_connection::STARTUP_TIMEOUT;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_server::{Config, RunError};
+use haltgate_terminal::{CliError, FileError, file_error};
+use serde::{Deserialize, Serialize};
 
+use crate::Nodes;
 use crate::config_error;
 use crate::loopback_console::{ConsoleError, ConsoleUser, LoopbackConsole};
-use crate::Nodes;
 
 /// The organization that receives a budget.
 pub const ORGANIZATION: &str = "acme";
@@ -117,7 +117,8 @@ fn prepare(options: Options) -> Result<(Config, DevNode, Option<RuntimeDir>), Cl
     // Resolve the path relative to the working directory, not to the configuration file.
     if let Some(socket) = options.socket {
         let socket = std::path::absolute(socket);
-        config.listen.socket = Some(socket.map_err(|error| CliError::usage(error).context("invalid --socket path"))?);
+        config.listen.socket =
+            Some(socket.map_err(|error| CliError::usage(error).context("invalid --socket path"))?);
     }
     let https = config.listen.https.map(|address| address.to_string());
     let dev_node = DevNode {

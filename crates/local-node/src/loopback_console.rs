@@ -22,16 +22,16 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use haltgate_connection::launch_browser;
 use axum::middleware::{from_fn, from_fn_with_state};
 use haltgate_client::remote::{Remote, RequestError};
 use haltgate_client::{Credentials, OpenError};
+use haltgate_connection::launch_browser;
 use haltgate_console::{AuthenticatedUser, Login};
-use haltgate_server::auth::rbac::{Target, permits};
 use haltgate_decision::identity::Identity;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_server::auth::rbac::{Target, permits};
 use haltgate_terminal::output::{self, outln};
 use haltgate_terminal::{Diagnostic, ExitStatus};
-use haltgate_protocol::rpc::Rpc;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 

@@ -16,17 +16,17 @@ use std::time::{Duration, Instant};
 
 use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use haltgate_client::{Credentials, request_id};
-use haltgate_server::{Config, PrivateNode, PrivateOptions};
-use haltgate_terminal::{file_error, output, CliError};
+use haltgate_connection::files::{RuntimeDir, create_private_dir};
+use haltgate_connection::pki::{CertificateAuthority, CertificateSpec};
+use haltgate_connection::{STARTUP_TIMEOUT, local_cluster};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_server::{Config, PrivateNode, PrivateOptions};
+use haltgate_terminal::{CliError, file_error, output};
 use rustix::fs::Mode;
 use rustix::process::{Signal, getpid, getppid, kill_process, umask};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
-use haltgate_connection::files::{RuntimeDir, create_private_dir};
-use haltgate_connection::pki::{CertificateAuthority, CertificateSpec};
-use haltgate_connection::{STARTUP_TIMEOUT, local_cluster};
 
 use crate::config_error;
 use crate::requests::open_console;
@@ -121,7 +121,8 @@ pub async fn run(options: Options) -> Result<(), CliError> {
 async fn start(options: &Options, dir: &Path) -> Result<(PrivateNode, Option<File>), CliError> {
     let recording = std::env::var(RECORDING_VARIABLE).ok();
     let overrides = recording.map(|value| (RECORDING_VARIABLE.to_owned(), value));
-    let mut config = Config::parse(SETTINGS, Path::new("private node"), dir, overrides.into_iter()).map_err(config_error)?;
+    let mut config = Config::parse(SETTINGS, Path::new("private node"), dir, overrides.into_iter())
+        .map_err(config_error)?;
     let mut lock = None;
     if let Some(data_dir) = &options.data_dir {
         let data_dir = std::path::absolute(data_dir).map_err(file_error(data_dir))?;
@@ -143,7 +144,9 @@ async fn start(options: &Options, dir: &Path) -> Result<(PrivateNode, Option<Fil
             .then(|| u64::from(options.memory_mib) << 20),
         clock: None,
     };
-    let node = PrivateNode::start(config, server_options).await.map_err(CliError::failure)?;
+    let node = PrivateNode::start(config, server_options)
+        .await
+        .map_err(CliError::failure)?;
     let announcement = announcement(dir, &authority.cert_path(), options.console).await?;
     output::announce(&announcement.to_string());
     Ok((node, lock))

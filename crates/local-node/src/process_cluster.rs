@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use haltgate_client::Credentials;
 use haltgate_client::remote::Remote;
-use haltgate_terminal::{output, CliError};
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use tempfile::TempDir;
 use haltgate_connection::files::private_temp_dir;
 use haltgate_connection::local_cluster::{self, Layout};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{CliError, output};
+use tempfile::TempDir;
 
-use crate::requests::bootstrap;
 use crate::Nodes;
+use crate::requests::bootstrap;
 
 const NODES: u16 = 3;
 /// How long to wait for the nodes to start, elect a leader or catch up.

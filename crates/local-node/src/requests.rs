@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use haltgate_client::remote::{Remote, RequestError};
 use haltgate_client::{Credentials, request_id};
-use haltgate_server::Config;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_server::Config;
 use haltgate_terminal::CliError;
 
 use crate::config_error;

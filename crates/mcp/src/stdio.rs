@@ -62,9 +62,7 @@ pub async fn serve(
     command: &ServerCommand,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), StdioError> {
-    let (mut server, to_server, output) = command
-        .start(Stdio::inherit())
-        .map_err(StdioError::Start)?;
+    let (mut server, to_server, output) = command.start(Stdio::inherit()).map_err(StdioError::Start)?;
     let (to_client, client_writer) = lines::write(io::stdout());
     let relay = Arc::new(Relay {
         proxy,

@@ -6,10 +6,10 @@ use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_cluster::Node;
 use haltgate_decision::params::secret::MarkedParams;
 use haltgate_decision::{ApprovalId, Timestamp, hex};
+use haltgate_protocol::validate::{escape, is_visible};
 use haltgate_state_machine::row::Approval;
 use haltgate_state_machine::row::level::required_role;
 use haltgate_store::ParamsKind;
-use haltgate_protocol::validate::{escape, is_visible};
 use serde_json::{Value, json};
 
 use crate::config::ChannelConfig;

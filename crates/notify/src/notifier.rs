@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use haltgate_cluster::Node;
 use haltgate_limits::{QuotaKey, QuotaPool};
+use haltgate_protocol::validate::ValidationError;
 use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::query::{self, Page};
 use haltgate_state_machine::row::channel::{Destination, StoredChannel};
-use haltgate_protocol::validate::ValidationError;
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_conversions::admin::approval;
 use haltgate_decision::{ApprovalId, HaltScope, Reason, SessionId};
+use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::outcome::AbortedCall;
 use haltgate_state_machine::row::{ApprovalStatus, Fault, Read as _, Rows, Session};
-use haltgate_conversions::admin::approval;
-use haltgate_protocol::proto::shackle::v1 as proto;
 
 /// The part of a session's state that `WatchControl` reports. The stream compares the value that it
 /// last sent with the current one.
@@ -155,8 +155,8 @@ fn approvals<R: Rows>(
 #[cfg(test)]
 mod tests {
     use haltgate_decision::{ApprovalId, HaltScope, Reason};
-    use haltgate_state_machine::row::ApprovalStatus;
     use haltgate_protocol::proto::shackle::v1::ControlKind;
+    use haltgate_state_machine::row::ApprovalStatus;
 
     use super::SessionControlState;
 

@@ -8,15 +8,15 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_conversions::agent::RuleInput;
 use haltgate_decision::{AgentId, OrganizationId, Reason, Verdict};
 use haltgate_inspect::Inspectors;
+use haltgate_protocol::RpcError;
 use haltgate_state_machine::budget::argument_amounts::add_amounts;
 use haltgate_state_machine::command::{PreExec, Principal, Register, RuleFacts};
 use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::row::{Fault, Read as _, Record, Rows, Session};
 use haltgate_state_machine::{GuardPath, Overlay};
-use haltgate_protocol::RpcError;
-use haltgate_conversions::agent::RuleInput;
 
 use crate::argument_rules::{Surroundings, evaluate_arguments, rule_tags};
 use crate::proposal::{PreExecOutcome, Proposal, parse_reply, simulate};

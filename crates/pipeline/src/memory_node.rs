@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 
 use haltgate_audit::Entry;
+use haltgate_conversions::agent::report::{self, ParsedReport};
+use haltgate_conversions::refusal_error;
 use haltgate_decision::{Signals, Timestamp, Verdict};
 use haltgate_inspect::Inspectors;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_state_machine::command::{Init, PreExec, Principal};
 use haltgate_state_machine::row::{Key, Read as _, Row};
-use haltgate_state_machine::{Batch, Change, Command, Event, Guard, Overlay, Position, Reply, VERSION, query};
-use haltgate_protocol::RpcError;
-use haltgate_conversions::agent::report::{self, ParsedReport};
-use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_conversions::refusal_error;
+use haltgate_state_machine::{
+    Batch, Change, Command, Event, Guard, Overlay, Position, Reply, VERSION, query,
+};
 
 use crate::evaluate::{Protected, dry_run, evaluate_call, expect_verdict};
 use crate::prices::PriceTable;

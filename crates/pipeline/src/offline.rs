@@ -1,13 +1,13 @@
 //! Evaluates a [guard](haltgate_state_machine::Guard) without a cluster, by running the real state
 //! machine on rows in memory.
 
+use haltgate_conversions::agent;
 use haltgate_decision::{AgentId, ApprovalId, OrganizationId, SessionId, Signals, Timestamp};
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::{RpcError, ValidationError};
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::{Guard, PauseScope};
-use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_protocol::{RpcError, ValidationError};
-use haltgate_conversions::agent;
 
 use crate::MemoryNode;
 

@@ -18,10 +18,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use genai_prices::{PriceCalculation, PriceRequest, Usage};
-use haltgate_decision::{ModelAliases, NanoUsd};
-use haltgate_state_machine::row::price::{ListPrice, MaxInput, Quote, Tokens};
 use haltgate_conversions::agent::report::PriceDetails;
+use haltgate_decision::{ModelAliases, NanoUsd};
 use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_state_machine::row::price::{ListPrice, MaxInput, Quote, Tokens};
 
 use self::lookup::Entry;
 pub use self::table::{DOWNLOAD_URL, PriceTable, PriceTableError};

@@ -1,20 +1,20 @@
 //! Associates each command with the type of its reply, so that a caller cannot misinterpret a reply.
 
+use haltgate_conversions::refusal_error;
+use haltgate_protocol::RpcError;
 use haltgate_state_machine::command::{AbortCall, ForgetAnswer, IssuePersonalKey, ReconcileCall, SignOut};
 use haltgate_state_machine::command::{
     ChangeBudget, ChangeChannel, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport,
     EndConsole, EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec,
     PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn, ResetLatch,
-    RetireKey, RevealSecrets, RevokeCredential, RevokeToken, SetIssuer, SetPriceTable,
-    SetRevocation, ViewArguments,
+    RetireKey, RevealSecrets, RevokeCredential, RevokeToken, SetIssuer, SetPriceTable, SetRevocation,
+    ViewArguments,
 };
 use haltgate_state_machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
 };
 use haltgate_state_machine::row::{Fault, Read as _, Rows, SessionStatus};
 use haltgate_state_machine::{Applied, Batch, Command, Guard, Overlay, Position, Reply};
-use haltgate_protocol::RpcError;
-use haltgate_conversions::refusal_error;
 
 /// A command that is proposed on behalf of a caller.
 pub trait Proposal: Sized {

@@ -16,10 +16,10 @@ use haltgate_decision::tool_catalog::MCP_DEFINITION_TAG;
 use haltgate_decision::value::normalized_path::can_be_workspace;
 use haltgate_decision::{Digest, Signal, Signals};
 use haltgate_inspect::{argument_names_host, is_destructive_name};
+use haltgate_protocol::validate::is_visible;
 use haltgate_state_machine::GuardPath;
 use haltgate_state_machine::command::Inspected;
 use haltgate_state_machine::row::answer::{Offer, Rememberable};
-use haltgate_protocol::validate::is_visible;
 
 /// The most subjects of one call. An approver must be able to read them at a glance.
 const SUBJECTS_MAX: usize = 8;

@@ -2,13 +2,13 @@
 //!
 //! The state machine does not read the price table, so each command carries the quote that it needs.
 
-use haltgate_decision::AttributeValue;
-use haltgate_inspect::redact::has_secret;
-use haltgate_state_machine::command::{PostExec, Principal};
-use haltgate_protocol::RpcError;
 use haltgate_conversions::agent::ParsedPreExec;
 use haltgate_conversions::agent::report::PriceDetails;
+use haltgate_decision::AttributeValue;
+use haltgate_inspect::redact::has_secret;
+use haltgate_protocol::RpcError;
 use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_state_machine::command::{PostExec, Principal};
 
 use crate::prices::PriceTable;
 

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_conversions::admin::budget as wire;
 use haltgate_decision::{Attribute, Pattern, Timestamp};
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::budget::Unit;
 use haltgate_state_machine::row::{Budget, BudgetId, Key, Row};
 use haltgate_state_machine::{BudgetScope, GuardScope, Owner, query};
-use haltgate_protocol::ValidationError;
-use haltgate_conversions::admin::budget as wire;
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 
 use crate::state::{Budgets, Settings, State, invalid};
 

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_conversions::admin::budget::parse_settings;
 use haltgate_decision::{Period, Timestamp};
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::admin::budget::settings_with_amount;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_state_machine::refusal::BudgetError;
 use haltgate_state_machine::row::budget::{BALANCES_MAX, Unit};
 use haltgate_state_machine::row::{Budget, BudgetId};
-use haltgate_protocol::ValidationError;
-use haltgate_conversions::admin::budget::parse_settings;
-use haltgate_protocol::admin::budget::settings_with_amount;
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use serde::{Deserialize, Serialize};
 
 use crate::unique_keys::unique_keys;

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use haltgate_state_machine::row::channel::{ChannelEvent, ChannelId};
-use haltgate_protocol::ValidationError;
 use haltgate_conversions::admin::channel::{parse_events, parse_format};
+use haltgate_protocol::ValidationError;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_state_machine::row::channel::{ChannelEvent, ChannelId};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 

@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_conversions::admin::channel::parse_id;
 use haltgate_decision::BudgetName;
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_state_machine::GuardScope;
 use haltgate_state_machine::row::channel::ChannelId;
-use haltgate_protocol::ValidationError;
-use haltgate_conversions::admin::channel::parse_id;
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 
 pub use crate::channel_table::Channel;
 use crate::channel_table::{ChannelTable, Channels, Summary};

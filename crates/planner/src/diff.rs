@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_state_machine::Scope;
 use haltgate_conversions::admin::issuer;
+use haltgate_state_machine::Scope;
 use serde::Serialize;
 use serde_json::Value;
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use haltgate_conversions::guard_config::{source, validate_file};
 use haltgate_decision::{AgentId, AttributeValue, BudgetName, GuardId, OrganizationId};
-use haltgate_state_machine::row::BudgetId;
-use haltgate_state_machine::{Guard, GuardScope, Overlay, Owner};
 use haltgate_protocol::ValidationError;
 use haltgate_protocol::guard_config::file::GuardFile;
-use haltgate_conversions::guard_config::{source, validate_file};
 use haltgate_protocol::proto::shackle::v1::GuardConfig;
+use haltgate_state_machine::row::BudgetId;
+use haltgate_state_machine::{Guard, GuardScope, Overlay, Owner};
 use serde::{Deserialize, Serialize};
 
 use crate::budget_table::BudgetTable;

@@ -9,14 +9,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use haltgate_conversions::admin::effective_guard::is_at_least_as_strict;
 use haltgate_decision::{GuardId, OrganizationId};
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::proto::haltgate::admin::v1::GuardsPutRequest;
 use haltgate_state_machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle, PutGuard};
 use haltgate_state_machine::guard::applicable_guards::GUARD_DEPTH_MAX;
 use haltgate_state_machine::row::{Key, Read as _, Row, Rows};
 use haltgate_state_machine::{Guard, GuardPath, GuardScope, Overlay, Owner, query};
-use haltgate_protocol::ValidationError;
-use haltgate_conversions::admin::effective_guard::is_at_least_as_strict;
-use haltgate_protocol::proto::haltgate::admin::v1::GuardsPutRequest;
 
 use crate::state::{Settings, State, guard_rows, invalid};
 

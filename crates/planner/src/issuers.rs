@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_decision::Keyword;
-use haltgate_state_machine::GuardScope;
-use haltgate_protocol::ValidationError;
 use haltgate_conversions::admin::issuer;
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use serde::{Deserialize, Serialize};
+use haltgate_decision::Keyword;
+use haltgate_protocol::ValidationError;
 use haltgate_protocol::admin::CHART_ISSUER;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_state_machine::GuardScope;
+use serde::{Deserialize, Serialize};
 
 use crate::state::{Issuers, State, invalid_at};
 use crate::unique_keys::unique_keys;

@@ -14,14 +14,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use haltgate_conversions::admin::issuer;
 use haltgate_decision::OrganizationId;
 use haltgate_decision::facts::Mode;
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::proto::haltgate::admin::v1::{BudgetSettings, ChannelsSetRequest, Issuer};
 use haltgate_state_machine::row::BudgetId;
 use haltgate_state_machine::row::channel::ChannelId;
 use haltgate_state_machine::{GuardScope, Owner, Scope};
-use haltgate_protocol::ValidationError;
-use haltgate_conversions::admin::issuer;
-use haltgate_protocol::proto::haltgate::admin::v1::{BudgetSettings, ChannelsSetRequest, Issuer};
 
 use crate::budget_order;
 use crate::channel_table::Channels;

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use haltgate_conversions::admin::budget::budget_id;
+use haltgate_conversions::guard_config::{self, guard_config, source};
+use haltgate_conversions::scope::parse_scope;
 use haltgate_decision::BudgetName;
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::guard_config::file::GuardFile;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1::GuardConfig;
 use haltgate_state_machine::row::halt::SUSPENSION_INCIDENT;
 use haltgate_state_machine::row::issuer::Issuer;
 use haltgate_state_machine::row::{Budget, Key, Row};
 use haltgate_state_machine::{Guard, GuardScope, Owner};
-use haltgate_protocol::ValidationError;
-use haltgate_conversions::admin::budget::budget_id;
-use haltgate_protocol::guard_config::file::GuardFile;
-use haltgate_conversions::guard_config::{self, guard_config, source};
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use haltgate_protocol::proto::shackle::v1::GuardConfig;
-use haltgate_conversions::scope::parse_scope;
 
 use crate::budget_table;
 use crate::channel_table::Channels;

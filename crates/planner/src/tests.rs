@@ -1,8 +1,8 @@
+use haltgate_protocol::admin::budget::format_filter;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_state_machine::GuardScope;
 use haltgate_state_machine::Owner::Cluster;
 use haltgate_state_machine::row::halt::SUSPENSION_INCIDENT;
-use haltgate_protocol::admin::budget::format_filter;
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use proptest::prelude::{ProptestConfig, proptest};
 
 use crate::file::Syntax;

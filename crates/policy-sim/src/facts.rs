@@ -8,6 +8,7 @@ use haltgate_decision::facts::{Mode, OutcomeBlock};
 use haltgate_decision::{
     Decision, Facts, HitlRule, NanoUsd, PerBillion, ProbabilisticDraw, Reason, Rule, Status, decide,
 };
+use haltgate_protocol::admin::policy_simulation::Undecidable;
 use haltgate_state_machine::GuardPath;
 use haltgate_state_machine::command::PreExec;
 use haltgate_state_machine::guard::evaluate::RuleEvaluation;
@@ -16,7 +17,6 @@ use haltgate_state_machine::replay::{
     window_exceeded,
 };
 use haltgate_state_machine::row::BudgetScope;
-use haltgate_protocol::admin::policy_simulation::Undecidable;
 
 use crate::call::{PastCall, cost_rules};
 use crate::support::LOOP_DETECTORS;
@@ -196,11 +196,7 @@ fn update_counters(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool) 
             .rates(Mode::Enforce)
             .any(|rate| if_known(session.counters.rate.is_full(now, rate)));
     }
-    if !paths
-        .old
-        .windows(Mode::Enforce)
-        .eq(path.windows(Mode::Enforce))
-    {
+    if !paths.old.windows(Mode::Enforce).eq(path.windows(Mode::Enforce)) {
         facts.window_exceeded = path.windows(Mode::Enforce).next().is_some()
             && if_known(window_exceeded(session, &call.command, path, Mode::Enforce, now));
     }

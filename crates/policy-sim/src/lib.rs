@@ -37,6 +37,7 @@ use haltgate_audit::facts::{DecisionInputs, Map as _, Usage};
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{Decision, Digest, Keyword, Rule, Status, ToolName, Verdict};
 use haltgate_pipeline::argument_rules::Surroundings;
+use haltgate_protocol::admin::policy_simulation::Undecidable;
 use haltgate_state_machine::Owner;
 use haltgate_state_machine::recorded_call::RecordedCall;
 use haltgate_state_machine::replay::count_allowed_call;
@@ -45,7 +46,6 @@ use haltgate_state_machine::row::guard::SharedBy;
 use haltgate_state_machine::row::outcome::UnresolvedPolicy;
 use haltgate_state_machine::row::{Guard, Key, Row, Session, SharedGuard};
 use haltgate_state_machine::{GuardPath, GuardScope, Overlay, RowsMut as _};
-use haltgate_protocol::admin::policy_simulation::Undecidable;
 
 pub use self::breakers::BreakerSimulator;
 use self::call::{PastCall, Paths, command};

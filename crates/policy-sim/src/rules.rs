@@ -292,12 +292,7 @@ fn recorded_result(
     let [before, after] = [old, rule].map(|rule| {
         let unresolved = reads_inspection(rule)
             .then_some((rule.stops_calls() || rule.affects_level(), rule.ignore_unresolved));
-        (
-            &rule.signals,
-            &rule.expr,
-            &rule.given,
-            unresolved,
-        )
+        (&rule.signals, &rule.expr, &rule.given, unresolved)
     });
     let reads_catalog =
         rule.signals.is_some() || rule.given.is_some() || reads(rule, "signals") || reads(rule, "target");

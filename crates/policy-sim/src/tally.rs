@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use haltgate_audit::Entry;
-use haltgate_state_machine::command::PutGuard;
-use haltgate_protocol::agent::verdict;
 use haltgate_conversions::guard_config::setting_key;
+use haltgate_protocol::agent::verdict;
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::proto::shackle::v1::Verdict;
+use haltgate_state_machine::command::PutGuard;
 
 use crate::{PolicySimulator, Prediction};
 

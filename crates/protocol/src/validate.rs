@@ -52,12 +52,7 @@ pub fn max_items(field: &'static str, count: usize, max: usize) -> Result<(), Va
 }
 
 /// Checks that a string has `min` to `max` bytes.
-pub fn bounded(
-    field: &'static str,
-    text: &str,
-    min: usize,
-    max: usize,
-) -> Result<(), ValidationError> {
+pub fn bounded(field: &'static str, text: &str, min: usize, max: usize) -> Result<(), ValidationError> {
     if !(min..=max).contains(&text.len()) {
         return reject(field, format!("must be {min} to {max} bytes"));
     }
@@ -68,12 +63,7 @@ pub fn bounded(
 ///
 /// Invisible characters could make one name look like another. Free text, such as a justification,
 /// may contain them and is escaped when it is displayed.
-pub fn visible_name(
-    field: &'static str,
-    text: &str,
-    min: usize,
-    max: usize,
-) -> Result<(), ValidationError> {
+pub fn visible_name(field: &'static str, text: &str, min: usize, max: usize) -> Result<(), ValidationError> {
     bounded(field, text, min, max)?;
     if !text.chars().all(is_visible) {
         return reject(field, "must not contain control, format or separator characters");
@@ -110,10 +100,7 @@ pub const PAIR_KEY_BYTES_MAX: usize = 64;
 pub const PAIR_VALUE_BYTES_MAX: usize = 256;
 
 /// Checks the number of entries, the keys and the value lengths of a map of tags or metadata.
-pub fn bounded_pairs(
-    field: &'static str,
-    pairs: &HashMap<String, String>,
-) -> Result<(), ValidationError> {
+pub fn bounded_pairs(field: &'static str, pairs: &HashMap<String, String>) -> Result<(), ValidationError> {
     if pairs.len() > PAIRS_MAX {
         return reject(field, format!("must have at most {PAIRS_MAX} entries"));
     }

@@ -151,7 +151,8 @@ impl Failure {
 
 /// Returns whether a node has refused a request because of one of its limits.
 fn is_overload(error: &Status) -> bool {
-    error.code() == Code::ResourceExhausted || haltgate_protocol::RpcError::from_status(error).is_limit_reached()
+    error.code() == Code::ResourceExhausted
+        || haltgate_protocol::RpcError::from_status(error).is_limit_reached()
 }
 
 /// Returns the reason under which a denial is counted. A budget per minute counts as a rate

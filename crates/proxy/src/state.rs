@@ -1,6 +1,5 @@
 //! The state that all requests of a proxy share. None of it must survive a restart.
 
-
 use haltgate_client::Client;
 use haltgate_decision::Digest;
 use tokio_util::sync::CancellationToken;

@@ -28,24 +28,24 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use haltgate_terminal::{CliError, ExitStatus, output};
-use haltgate_proxy::{StartError, Proxy, Relay, SingleRun, Totals, TotalsHandle};
 use haltgate_client::remote::{
     APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, PROXY_CERT_VARIABLE, PROXY_KEY_VARIABLE,
 };
 use haltgate_client::{Client, Credentials, attempt_token};
-use haltgate_decision::NanoUsd;
+use haltgate_coding_agents::base_urls::{self, Upstreams};
+use haltgate_coding_agents::launch_plan::{self, LaunchPlan};
+use haltgate_coding_agents::single_evaluation;
 use haltgate_connection::agent_connection::{
     AgentConnection, Announcement, EnclosingRun, RunRecord, is_agent, variable,
 };
+use haltgate_decision::NanoUsd;
 use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_proxy::{Proxy, Relay, SingleRun, StartError, Totals, TotalsHandle};
+use haltgate_terminal::{CliError, ExitStatus, output};
 use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
-use haltgate_coding_agents::launch_plan::{self, LaunchPlan};
-use haltgate_coding_agents::single_evaluation;
-use haltgate_coding_agents::base_urls::{self, Upstreams};
 
 use self::budget_stop::RetryDetector;
 use self::child::Signals;
@@ -223,16 +223,25 @@ pub async fn run(options: Options) -> Result<(), CliError> {
                 login_url.is_some(),
             );
             match status {
-                None => Err(CliError::new(ExitStatus::BudgetReached, "the command was ended, because it kept retrying after it had reached the budget")),
+                None => Err(CliError::new(
+                    ExitStatus::BudgetReached,
+                    "the command was ended, because it kept retrying after it had reached the budget",
+                )),
                 Some(status) if status.signal().is_none() && budget_stop::has_stopped_work(&totals) => {
-                    Err(CliError::new(ExitStatus::BudgetReached, "the budget did not cover all of the command's work"))
+                    Err(CliError::new(
+                        ExitStatus::BudgetReached,
+                        "the budget did not cover all of the command's work",
+                    ))
                 }
                 Some(status) => child::exit_like(status),
             }
         }
         Err(error) => {
             let (program, kind) = (command.as_std().get_program(), error.kind());
-            output::error(&CliError::failure(format!("cannot run {}: {error}", program.display())));
+            output::error(&CliError::failure(format!(
+                "cannot run {}: {error}",
+                program.display()
+            )));
             child::exit_not_started(kind)
         }
     }

@@ -4,13 +4,13 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use haltgate_http_client::{roots_at, system_roots};
+use haltgate_coding_agents::NODE_CA_VARIABLE;
+use haltgate_coding_agents::base_urls::Variables;
 use haltgate_connection::local_node;
+use haltgate_http_client::{roots_at, system_roots};
 use haltgate_model_api::Provider;
 use haltgate_proxy::HttpsProxy;
 use haltgate_terminal::output;
-use haltgate_coding_agents::base_urls::Variables;
-use haltgate_coding_agents::NODE_CA_VARIABLE;
 
 const LOOPBACK_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
 /// The variables that replace a client's CAs. Each is paired with the variables that clients fall

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeSet;
 
+use haltgate_coding_agents::base_urls::COMPATIBLE_API_HINT;
 use haltgate_decision::NanoUsd;
 use haltgate_proxy::Totals;
 use haltgate_terminal::output::{self, one_line};
-use haltgate_coding_agents::base_urls::COMPATIBLE_API_HINT;
 
 /// Costs are shown with at most four decimal places.
 const ROUNDING_NANOS: i64 = 100_000;

@@ -9,11 +9,11 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-use haltgate_search::{AuditIndex, SampleLog};
-use haltgate_protocol::agent::nanoseconds;
 use haltgate_conversions::audit_search;
+use haltgate_protocol::agent::nanoseconds;
 use haltgate_protocol::proto::haltgate::audit::v1 as proto;
 use haltgate_protocol::proto::shackle::v1::Verdict;
+use haltgate_search::{AuditIndex, SampleLog};
 
 const ENTRIES_DEFAULT: u32 = 5_000_000;
 const TARGET: Duration = Duration::from_millis(300);

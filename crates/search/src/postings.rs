@@ -13,8 +13,8 @@ use std::ops::Range;
 
 use haltgate_audit::facts::{CallMetadata, Map as _, Usage};
 use haltgate_audit::{Entry, Kind};
-use haltgate_decision::{Reason, ToolName, Verdict};
 use haltgate_conversions::audit_search::{Filter, VALUE_BYTES_MAX};
+use haltgate_decision::{Reason, ToolName, Verdict};
 use rusqlite::{Connection, OptionalExtension as _, Statement, params};
 
 use crate::IndexError;

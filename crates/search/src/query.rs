@@ -9,9 +9,9 @@ use std::ops::Range;
 use std::time::Instant;
 
 use haltgate_audit::{Entry, Kind};
+use haltgate_conversions::audit_search::{CountDenials, Filter, FindSessions, Search};
 use haltgate_decision::{Timestamp, Verdict};
 use haltgate_protocol::agent::nanoseconds;
-use haltgate_conversions::audit_search::{CountDenials, Filter, FindSessions, Search};
 use haltgate_protocol::proto::haltgate::audit::v1 as proto;
 use prost::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, Statement, params};

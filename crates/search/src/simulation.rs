@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use haltgate_audit::Kind;
-use haltgate_policy_sim::{GUARD_KINDS, SESSION_KINDS};
 use haltgate_conversions::audit_search::Filter;
+use haltgate_policy_sim::{GUARD_KINDS, SESSION_KINDS};
 use rusqlite::{Connection, params};
 
 use crate::postings::{Matcher, blocks, filter_terms};

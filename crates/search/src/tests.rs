@@ -6,14 +6,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use haltgate_audit::{Detail, Entry, Kind};
-use haltgate_decision::Verdict;
-use haltgate_store::StoreError;
-use haltgate_protocol::agent::nanoseconds;
 use haltgate_conversions::audit_search;
+use haltgate_decision::Verdict;
+use haltgate_protocol::agent::nanoseconds;
 use haltgate_protocol::proto::haltgate::audit::v1::{
     AuditCountDenialsRequest, AuditFindSessionsRequest, AuditSearchRequest,
 };
 use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_store::StoreError;
 
 use crate::database::{Database, SELECT_CALL, SELECT_SESSION};
 use crate::postings::{Field, SELECT_POSTINGS};

@@ -12,18 +12,18 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use haltgate_archive::Location;
+use haltgate_conversions::guard_config;
+use haltgate_conversions::guard_config::validate_file;
 use haltgate_http_client::HttpProxy;
 use haltgate_logging::LogFormat;
 use haltgate_pipeline::evaluate::Protected;
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::guard_config::file;
+use haltgate_protocol::proto::shackle::v1::GuardConfig;
 use haltgate_state_machine::Guard;
 use haltgate_store::Member;
-use haltgate_archive::Location;
-use haltgate_protocol::ValidationError;
-use haltgate_conversions::guard_config;
-use haltgate_protocol::proto::shackle::v1::GuardConfig;
 use serde::Deserialize;
-use haltgate_protocol::guard_config::file;
-use haltgate_conversions::guard_config::validate_file;
 
 use crate::config::env::Keys;
 use crate::config::issuer_connection::IssuerConnection;
@@ -558,8 +558,7 @@ impl Config {
                 "can be set only on a named guard; remove it",
             ))
         } else {
-            validate_file(&self.guard)
-                .map(|guard| guard_config::source::with_config(guard, &self.guard))
+            validate_file(&self.guard).map(|guard| guard_config::source::with_config(guard, &self.guard))
         };
         let guard = guard.map_err(|error| ConfigError::invalid("guard", error))?;
         guard

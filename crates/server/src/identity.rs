@@ -170,8 +170,7 @@ mod tests {
                 "{agent}"
             );
         }
-        let all = Principal::from(&read(&["org/acme/agent/*", "org/acme/sidecar/s"])
-            .unwrap());
+        let all = Principal::from(&read(&["org/acme/agent/*", "org/acme/sidecar/s"]).unwrap());
         assert!(all.may_act_as(
             &OrganizationId::parse("acme").unwrap(),
             &AgentId::parse("any").unwrap()

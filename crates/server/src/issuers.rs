@@ -16,8 +16,8 @@ pub(crate) mod trusted_issuer;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use haltgate_state_machine::query;
 use haltgate_protocol::{Code, RpcError};
+use haltgate_state_machine::query;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 

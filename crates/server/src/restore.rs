@@ -3,18 +3,18 @@
 
 use std::time::Duration;
 
+use haltgate_archive::key_file;
 use haltgate_audit::Signer;
 use haltgate_cluster::{Clock as _, Entropy as _, SystemClock, SystemEntropy};
+use haltgate_conversions::admin;
 use haltgate_decision::Digest;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_state_machine::command::{Principal, RegisterKey, SetRevocation};
 use haltgate_state_machine::restore::Restore;
 use haltgate_store::{Backup, RestoreTarget, StoreError};
-use haltgate_conversions::admin;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::net::TcpStream;
-use haltgate_archive::key_file;
 
 use crate::config::Config;
 use crate::identity::revocation_key::parse_revocation;

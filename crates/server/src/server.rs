@@ -14,9 +14,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_limits::{LimitedListener, raise_file_limit};
 use axum::Router;
+use haltgate_archive::key_file::KeyError;
 use haltgate_cluster::{Clock, Node, PeerIdentity, RejoinOutcome, Setup, SystemClock, SystemEntropy};
+use haltgate_decision::identity::Identity;
+use haltgate_limits::{LimitedListener, raise_file_limit};
 use haltgate_search::AuditIndex;
 use haltgate_state_machine::command::Principal;
 use haltgate_store::Store;
@@ -31,8 +33,6 @@ use tokio::time::timeout;
 use tonic::service::{InterceptorLayer, Routes, RoutesBuilder};
 use tonic::{Request, Status};
 use tower::Layer as _;
-use haltgate_decision::identity::Identity;
-use haltgate_archive::key_file::KeyError;
 
 use crate::config::{Config, ConfigError, LimitsSection};
 use crate::grpc::service::cluster::bootstrap_config;
@@ -543,7 +543,8 @@ fn peers_only(state: Arc<ServerState>) -> impl Fn(Request<()>) -> Result<Request
         let (Some(caller), Some(id)) = (caller, node_id) else {
             let reason = "the peer port accepts only node certificates";
             return Err(
-                haltgate_protocol::RpcError::new(haltgate_protocol::Code::PermissionDenied, reason).to_status(),
+                haltgate_protocol::RpcError::new(haltgate_protocol::Code::PermissionDenied, reason)
+                    .to_status(),
             );
         };
         let state = Arc::clone(&state);

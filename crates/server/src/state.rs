@@ -20,19 +20,19 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use haltgate_cluster::{Node, Priority, Unavailable};
+use haltgate_conversions::{refusal_error, session_not_found};
 use haltgate_decision::SessionId;
 use haltgate_notify::{Network, Notifier};
 use haltgate_pipeline::evaluate::Protected;
 use haltgate_pipeline::prices::PriceTable;
 use haltgate_pipeline::proposal::{parse_reply, simulate};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::rpc::Rpc;
 use haltgate_search::{AuditIndex, Indexer};
 use haltgate_state_machine::row::{Read as _, Session};
 use haltgate_state_machine::{Overlay, Refusal, Reply};
 use haltgate_store::StateView;
-use haltgate_protocol::RpcError;
-use haltgate_protocol::rpc::Rpc;
 use tokio::sync::Semaphore;
-use haltgate_conversions::{refusal_error, session_not_found};
 
 use crate::auth::admission::{Admission, RequestContext};
 use crate::auth::failure_audit::AuthFailureLog;

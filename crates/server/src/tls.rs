@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use haltgate_cluster::{Connecting, Connector, Io};
+use haltgate_decision::identity::Identity;
 use haltgate_store::Member;
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -33,10 +34,9 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyD
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
-use haltgate_decision::identity::Identity;
 
-use crate::identity;
 use crate::config::TlsSection;
+use crate::identity;
 use crate::identity::revocation_key::{revocation_keys, serial_revocation_key};
 use crate::telemetry::metrics::{Metrics, Port};
 

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use haltgate_decision::AgentId;
-use haltgate_terminal::input_file;
 use haltgate_protocol::proto::shackle::v1::RegisterRequest;
 use haltgate_protocol::{Code, RpcError};
+use haltgate_terminal::input_file;
 use ring::hmac;
 use serde::Deserialize;
 use tokio::net::UnixStream;

@@ -109,13 +109,7 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
         }
     }
     // Without an API key, a proxy can only finish its own calls and renew its lease.
-    if caller.is_proxy_itself()
-        && !matches!(
-            command,
-            Command::PostExec(_)
-                | Command::RenewHolds(_)
-        )
-    {
+    if caller.is_proxy_itself() && !matches!(command, Command::PostExec(_) | Command::RenewHolds(_)) {
         return Err(ctx.permission_denied(caller, AccessError::Cluster));
     }
     // A caller that used an API key or a console login also needs that credential to be valid.

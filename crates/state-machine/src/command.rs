@@ -21,8 +21,8 @@ pub use haltgate_decision::HaltMode;
 use haltgate_decision::policy::{Hits, Matched};
 use haltgate_decision::{
     AgentId, ApprovalId, AttemptToken, Attribution, CredentialId, Digest, DurationNs, GuardId, Keyword,
-    ModelAliases, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp,
-    ToolName, ToolPattern,
+    ModelAliases, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName,
+    ToolPattern,
 };
 pub use sign_in::{IssuePersonalKey, SetIssuer, SignIn, SignOut, SuspendUser};
 

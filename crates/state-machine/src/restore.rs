@@ -26,9 +26,7 @@ use crate::command::{Batch, Engage, Principal, RegisterKey, Request, SetRevocati
 use crate::op;
 use crate::row::key::{answer_range, issuer_range, token_index_range};
 use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
-use crate::row::{
-    Chain, Credential, Fault, Hold, Key, Read as _, Rows, Session, SharedGuard, Unsettled,
-};
+use crate::row::{Chain, Credential, Fault, Hold, Key, Read as _, Rows, Session, SharedGuard, Unsettled};
 use crate::row_overlay::Overlay;
 use crate::scope::{GuardScope, Scope};
 use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};

@@ -71,9 +71,7 @@ pub use credential::{
 };
 pub use detector::{CheckInRequirement, DetectorId};
 pub use erasure::Erasure;
-pub use guard::{
-    BudgetScope, Guard, LatchScope, PauseScope, RecordArguments, TripPolicy, Unsettled, Window,
-};
+pub use guard::{BudgetScope, Guard, LatchScope, PauseScope, RecordArguments, TripPolicy, Unsettled, Window};
 pub use halt::{FirstRequest, HALT_HISTORY_MAX, Halt, HaltChange, Halts, SECOND_APPROVAL_TIMEOUT};
 use haltgate_audit::{KeyRing, Seal};
 use haltgate_decision::GuardId;

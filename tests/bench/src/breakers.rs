@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 
 use haltgate_decision::{Digest, IdError, ToolName};
 use haltgate_state_machine::Guard;
-use haltgate_terminal::{file_error, input_file};
 use haltgate_terminal::output::{one_line, outln};
+use haltgate_terminal::{file_error, input_file};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -204,7 +204,14 @@ fn print_stop(session: &Session, guard: &Guard) -> Result<(), IdError> {
         .calls
         .get(stop.call_number - 1)
         .map_or("", |call| call.tool.as_str());
-    outln!("| {} | {} | {} | {tool} | {} | {} |", one_line(&session.name), session.solved, stop.call_number, stop.tripped, stop.settings.join(", "));
+    outln!(
+        "| {} | {} | {} | {tool} | {} | {} |",
+        one_line(&session.name),
+        session.solved,
+        stop.call_number,
+        stop.tripped,
+        stop.settings.join(", ")
+    );
     Ok(())
 }
 

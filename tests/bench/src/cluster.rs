@@ -23,11 +23,11 @@ use std::time::{Duration, Instant};
 
 use haltgate_decision::Digest;
 use haltgate_local_node::process_cluster::ProcessCluster;
-use haltgate_terminal::output;
 use haltgate_protocol::RpcError;
 use haltgate_protocol::proto::shackle::v1 as sp;
 use haltgate_protocol::proto::shackle::v1::multiplex_response::Result as Outcome;
 use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_terminal::output;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Barrier;
@@ -315,9 +315,10 @@ impl Connection {
                     measurements.record(pool, Some(verdict(response)), since, start);
                 }
                 Some(Outcome::Error(error))
-                    if error.detail.as_ref().is_some_and(|detail| {
-                        is_overload(error.grpc_code.into(), detail.retry_after_ms)
-                    }) =>
+                    if error
+                        .detail
+                        .as_ref()
+                        .is_some_and(|detail| is_overload(error.grpc_code.into(), detail.retry_after_ms)) =>
                 {
                     measurements.record_rejection(since, start);
                 }

@@ -6,20 +6,20 @@
 use std::fmt::Debug;
 use std::path::Path;
 
-use haltgate_server::identity;
 use futures::FutureExt as _;
 use haltgate_audit::transparency::merkle;
 use haltgate_audit::transparency::witness::Inclusion;
 use haltgate_audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier, WitnessKey};
 use haltgate_decision::Digest;
 use haltgate_decision::identity::Identity;
+use haltgate_protocol::audit_export::{Line, unhex_array};
+use haltgate_protocol::proto::shackle::v1::PreExecRequest;
+use haltgate_server::identity;
 use haltgate_state_machine::command::Principal;
 use haltgate_store::{Chunk, MemoryNode, Options, SnapshotInfo, Store};
-use haltgate_protocol::proto::shackle::v1::PreExecRequest;
 use minicbor::{Decode, Encode};
 use openraft::storage::RaftStateMachine as _;
 use prost::Message as _;
-use haltgate_protocol::audit_export::{Line, unhex_array};
 
 /// Asserts that a value is unchanged after encoding and decoding. If it changed, a node would
 /// diverge from its peers after a restart.

@@ -6,9 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, ToolName, Verdict};
-use haltgate_state_machine::command::{BudgetAction, BudgetSettings, ChangeBudget, PreExec, Principal, Register, Request};
 use haltgate_decision::identity::AgentPattern;
+use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, ToolName, Verdict};
+use haltgate_state_machine::command::{
+    BudgetAction, BudgetSettings, ChangeBudget, PreExec, Principal, Register, Request,
+};
 use haltgate_state_machine::{Command, Reply};
 use tests::invariants;
 use tests::sim::{Client, Sim, SimResult};

@@ -25,8 +25,29 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("protocol", &["audit", "decision"]),
     ("conversions", &["audit", "decision", "protocol", "state-machine"]),
     ("inspect", &["decision"]),
-    ("pipeline", &["audit", "conversions", "decision", "inspect", "protocol", "state-machine"]),
-    ("policy-sim", &["audit", "conversions", "decision", "inspect", "pipeline", "protocol", "state-machine"]),
+    (
+        "pipeline",
+        &[
+            "audit",
+            "conversions",
+            "decision",
+            "inspect",
+            "protocol",
+            "state-machine",
+        ],
+    ),
+    (
+        "policy-sim",
+        &[
+            "audit",
+            "conversions",
+            "decision",
+            "inspect",
+            "pipeline",
+            "protocol",
+            "state-machine",
+        ],
+    ),
     ("archive", &["audit", "decision", "state-machine"]),
     ("http-api", &["decision", "guarded-call", "protocol"]),
     ("http-client", &[]),
@@ -34,33 +55,273 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("logging", &[]),
     // Server.
     ("store", &["archive", "audit", "decision", "state-machine"]),
-    ("cluster", &["archive", "audit", "decision", "limits", "protocol", "state-machine", "store"]),
-    ("search", &["audit", "cluster", "conversions", "decision", "policy-sim", "protocol", "store"]),
-    ("notify", &["audit", "cluster", "decision", "http-client", "limits", "protocol", "state-machine", "store"]),
-    ("console", &["audit", "conversions", "decision", "http-api", "protocol", "state-machine"]),
-    ("server", &["archive", "audit", "cluster", "console", "conversions", "decision", "http-api", "http-client", "inspect", "limits", "logging", "notify", "pipeline", "policy-sim", "protocol", "search", "state-machine", "store"]),
-    ("local-node", &["client", "connection", "console", "decision", "http-api", "logging", "protocol", "server", "terminal"]),
+    (
+        "cluster",
+        &[
+            "archive",
+            "audit",
+            "decision",
+            "limits",
+            "protocol",
+            "state-machine",
+            "store",
+        ],
+    ),
+    (
+        "search",
+        &[
+            "audit",
+            "cluster",
+            "conversions",
+            "decision",
+            "policy-sim",
+            "protocol",
+            "store",
+        ],
+    ),
+    (
+        "notify",
+        &[
+            "audit",
+            "cluster",
+            "decision",
+            "http-client",
+            "limits",
+            "protocol",
+            "state-machine",
+            "store",
+        ],
+    ),
+    (
+        "console",
+        &[
+            "audit",
+            "conversions",
+            "decision",
+            "http-api",
+            "protocol",
+            "state-machine",
+        ],
+    ),
+    (
+        "server",
+        &[
+            "archive",
+            "audit",
+            "cluster",
+            "console",
+            "conversions",
+            "decision",
+            "http-api",
+            "http-client",
+            "inspect",
+            "limits",
+            "logging",
+            "notify",
+            "pipeline",
+            "policy-sim",
+            "protocol",
+            "search",
+            "state-machine",
+            "store",
+        ],
+    ),
+    (
+        "local-node",
+        &[
+            "client",
+            "connection",
+            "console",
+            "decision",
+            "http-api",
+            "logging",
+            "protocol",
+            "server",
+            "terminal",
+        ],
+    ),
     // Clients.
     ("guarded-call", &["decision", "protocol"]),
     ("client", &["audit", "decision", "guarded-call", "protocol"]),
-    ("embedded", &["audit", "conversions", "decision", "guarded-call", "pipeline", "protocol", "state-machine"]),
+    (
+        "embedded",
+        &[
+            "audit",
+            "conversions",
+            "decision",
+            "guarded-call",
+            "pipeline",
+            "protocol",
+            "state-machine",
+        ],
+    ),
     ("terminal", &["client", "decision", "logging", "protocol"]),
-    ("connection", &["client", "decision", "http-api", "http-client", "protocol", "terminal"]),
+    (
+        "connection",
+        &[
+            "client",
+            "decision",
+            "http-api",
+            "http-client",
+            "protocol",
+            "terminal",
+        ],
+    ),
     ("model-api", &["decision"]),
     ("cloud-credentials", &["http-client"]),
-    ("proxy", &["client", "cloud-credentials", "decision", "http-client", "logging", "model-api", "protocol"]),
-    ("mcp", &["client", "decision", "http-client", "logging", "model-api", "protocol"]),
-    ("coding-agents", &["client", "connection", "decision", "http-api", "http-client", "inspect", "mcp", "model-api", "protocol", "proxy", "terminal"]),
-    ("run", &["client", "coding-agents", "connection", "decision", "http-client", "model-api", "protocol", "proxy", "terminal"]),
-    ("sidecar", &["client", "connection", "decision", "http-api", "limits", "protocol", "terminal"]),
+    (
+        "proxy",
+        &[
+            "client",
+            "cloud-credentials",
+            "decision",
+            "http-client",
+            "logging",
+            "model-api",
+            "protocol",
+        ],
+    ),
+    (
+        "mcp",
+        &[
+            "client",
+            "decision",
+            "http-client",
+            "logging",
+            "model-api",
+            "protocol",
+        ],
+    ),
+    (
+        "coding-agents",
+        &[
+            "client",
+            "connection",
+            "decision",
+            "http-api",
+            "http-client",
+            "inspect",
+            "mcp",
+            "model-api",
+            "protocol",
+            "proxy",
+            "terminal",
+        ],
+    ),
+    (
+        "run",
+        &[
+            "client",
+            "coding-agents",
+            "connection",
+            "decision",
+            "http-client",
+            "model-api",
+            "protocol",
+            "proxy",
+            "terminal",
+        ],
+    ),
+    (
+        "sidecar",
+        &[
+            "client",
+            "connection",
+            "decision",
+            "http-api",
+            "limits",
+            "protocol",
+            "terminal",
+        ],
+    ),
     // Tools.
-    ("audit-tools", &["archive", "audit", "client", "connection", "conversions", "decision", "http-client", "limits", "protocol", "state-machine", "terminal"]),
-    ("planner", &["conversions", "decision", "protocol", "state-machine"]),
-    ("health", &["client", "coding-agents", "decision", "protocol", "terminal"]),
-    ("kubernetes", &["client", "connection", "http-client", "logging", "protocol", "terminal"]),
+    (
+        "audit-tools",
+        &[
+            "archive",
+            "audit",
+            "client",
+            "connection",
+            "conversions",
+            "decision",
+            "http-client",
+            "limits",
+            "protocol",
+            "state-machine",
+            "terminal",
+        ],
+    ),
+    (
+        "planner",
+        &["conversions", "decision", "protocol", "state-machine"],
+    ),
+    (
+        "health",
+        &["client", "coding-agents", "decision", "protocol", "terminal"],
+    ),
+    (
+        "kubernetes",
+        &[
+            "client",
+            "connection",
+            "http-client",
+            "logging",
+            "protocol",
+            "terminal",
+        ],
+    ),
     ("conformance", &["decision"]),
-    ("demo", &["audit", "audit-tools", "client", "connection", "conversions", "decision", "http-client", "local-node", "model-api", "protocol", "proxy", "server", "terminal"]),
-    ("cli", &["archive", "audit", "audit-tools", "client", "coding-agents", "conformance", "connection", "conversions", "decision", "demo", "health", "http-api", "http-client", "kubernetes", "limits", "local-node", "logging", "mcp", "pipeline", "planner", "protocol", "proxy", "run", "server", "sidecar", "state-machine", "store", "terminal"]),
+    (
+        "demo",
+        &[
+            "audit",
+            "audit-tools",
+            "client",
+            "connection",
+            "conversions",
+            "decision",
+            "http-client",
+            "local-node",
+            "model-api",
+            "protocol",
+            "proxy",
+            "server",
+            "terminal",
+        ],
+    ),
+    (
+        "cli",
+        &[
+            "archive",
+            "audit",
+            "audit-tools",
+            "client",
+            "coding-agents",
+            "conformance",
+            "connection",
+            "conversions",
+            "decision",
+            "demo",
+            "health",
+            "http-api",
+            "http-client",
+            "kubernetes",
+            "limits",
+            "local-node",
+            "logging",
+            "mcp",
+            "pipeline",
+            "planner",
+            "protocol",
+            "proxy",
+            "run",
+            "server",
+            "sidecar",
+            "state-machine",
+            "store",
+            "terminal",
+        ],
+    ),
 ];
 
 /// The further dependencies that only the tests of a crate may have.
@@ -92,10 +353,27 @@ const WITHOUT_INSPECTORS: &[&str] = &[
 
 /// The only crates that may need the server or RocksDB. All clients and the other tools build
 /// without them.
-const WITH_STORAGE: &[&str] = &["store", "cluster", "search", "notify", "server", "local-node", "demo", "cli"];
+const WITH_STORAGE: &[&str] = &[
+    "store",
+    "cluster",
+    "search",
+    "notify",
+    "server",
+    "local-node",
+    "demo",
+    "cli",
+];
 
 /// The crates that must build without `state-machine`, so that a change there does not rebuild them.
-const WITHOUT_STATE_MACHINE: &[&str] = &["client", "proxy", "mcp", "coding-agents", "run", "sidecar", "kubernetes"];
+const WITHOUT_STATE_MACHINE: &[&str] = &[
+    "client",
+    "proxy",
+    "mcp",
+    "coding-agents",
+    "run",
+    "sidecar",
+    "kubernetes",
+];
 
 /// The pure crates, which must compute the same results on every node.
 const PURE: &[&str] = &["decision", "audit", "state-machine", "inspect", "policy-sim"];
@@ -179,7 +457,11 @@ fn core_crates_build_without_the_inspectors() {
 fn clients_and_tools_build_without_the_server_or_rocksdb() {
     for name in directories(&root().join("crates")).unwrap() {
         let required = required_crates(&name).unwrap();
-        let found = Vec::from_iter(["server", "store", "rocksdb"].into_iter().filter(|used| required.contains(*used)));
+        let found = Vec::from_iter(
+            ["server", "store", "rocksdb"]
+                .into_iter()
+                .filter(|used| required.contains(*used)),
+        );
         if WITH_STORAGE.contains(&name.as_str()) {
             assert!(found.contains(&"rocksdb"), "remove {name} from WITH_STORAGE");
         } else {
@@ -192,7 +474,10 @@ fn clients_and_tools_build_without_the_server_or_rocksdb() {
 fn clients_build_without_the_state_machine() {
     for name in WITHOUT_STATE_MACHINE {
         let required = required_crates(name).unwrap();
-        assert!(!required.contains("state-machine"), "crates/{name} depends on state-machine");
+        assert!(
+            !required.contains("state-machine"),
+            "crates/{name} depends on state-machine"
+        );
     }
 }
 
@@ -200,7 +485,10 @@ fn clients_build_without_the_state_machine() {
 fn readme_lists_every_crate() {
     let readme = fs::read_to_string(root().join("crates/README.md")).unwrap();
     for name in directories(&root().join("crates")).unwrap() {
-        assert!(readme.contains(&format!("[`{name}`]({name})")), "crates/README.md does not list {name}");
+        assert!(
+            readme.contains(&format!("[`{name}`]({name})")),
+            "crates/README.md does not list {name}"
+        );
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests the verification of an archive, alone and together with an export.
 
-use haltgate_audit::{ChainHead, Entry, Seal, Unsealed, link};
 use haltgate_archive::{Location, ObjectStorage, Segment};
+use haltgate_audit::{ChainHead, Entry, Seal, Unsealed, link};
 use haltgate_protocol::audit_export::Line;
 use serde_json::{Value, json};
 

@@ -11,8 +11,8 @@ use std::path::Path;
 
 use haltgate_audit::{ChainHead, Detail, Entry};
 use haltgate_decision::hex;
-use haltgate_terminal::file_error;
 use haltgate_protocol::audit_export::Line;
+use haltgate_terminal::file_error;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::Path;
 
-use haltgate_audit::Unsealed;
 use haltgate_archive::{Location, ObjectStorage};
+use haltgate_audit::Unsealed;
 use haltgate_terminal::{file_error, progress};
 
 use super::{ExportChecker, IntegrityReport, TrustedInputs, VERIFY_LABEL};

@@ -11,14 +11,14 @@ use futures::{StreamExt as _, stream};
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_coding_agents::hook::OpenPrompt;
-use haltgate_decision::{hex, unhex};
-use haltgate_terminal::{output, CliError};
 use haltgate_conversions::admin::approval::{info_digest, masked_info_digest, secret_pointers};
+use haltgate_conversions::admin::ballot;
+use haltgate_decision::{hex, unhex};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::ApprovalDecision;
 use haltgate_protocol::proto::shackle::v1::{ApprovalStatus, Successor};
+use haltgate_terminal::{CliError, output};
 use serde_json::{Value, json};
-use haltgate_conversions::admin::ballot;
 
 use crate::args::{Approvals, DecideApproval, Output};
 use crate::lookup;
@@ -70,9 +70,20 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
             );
             Ok(())
         }
-        Approvals::Approve(args) => submit_decision(args.decide, ApprovalDecision::Approve, None, args.without_params, output).await,
+        Approvals::Approve(args) => {
+            submit_decision(
+                args.decide,
+                ApprovalDecision::Approve,
+                None,
+                args.without_params,
+                output,
+            )
+            .await
+        }
         Approvals::Reject(args) => submit_decision(args, ApprovalDecision::Reject, None, false, output).await,
-        Approvals::Escalate(args) => submit_decision(args, ApprovalDecision::Escalate, None, false, output).await,
+        Approvals::Escalate(args) => {
+            submit_decision(args, ApprovalDecision::Escalate, None, false, output).await
+        }
         Approvals::Revoke(args) => submit_decision(args, ApprovalDecision::Revoke, None, false, output).await,
         Approvals::Remember(args) => Box::pin(answers::remember(args, output)).await,
         Approvals::Remembered(remote) => answers::list(&remote.connect_as_approver()?, output).await,
@@ -86,7 +97,14 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
                 params_json: params.into_bytes(),
                 ..Successor::default()
             };
-            submit_decision(grant.decide, ApprovalDecision::Modify, Some(successor), grant.without_params, output).await
+            submit_decision(
+                grant.decide,
+                ApprovalDecision::Modify,
+                Some(successor),
+                grant.without_params,
+                output,
+            )
+            .await
         }
         Approvals::Watch(remote) => Box::pin(watch::run(&remote, output)).await,
     }

@@ -9,12 +9,12 @@ use haltgate_audit::{Detail, Entry};
 use haltgate_audit_tools::checkpoint::fetch as fetch_checkpoint;
 use haltgate_audit_tools::export;
 use haltgate_decision::Attribution;
-use haltgate_state_machine::Scope;
-use haltgate_terminal::{output, CliError};
+use haltgate_protocol::audit_export::{EntryLine, Line};
 use haltgate_protocol::proto::haltgate::audit::v1 as proto;
 use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_state_machine::Scope;
+use haltgate_terminal::{CliError, output};
 use serde_json::json;
-use haltgate_protocol::audit_export::{EntryLine, Line};
 
 pub use self::search::warn_if_index_is_behind;
 use crate::args::{Audit, Output, TailAudit};

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use haltgate_client::{Attempt, Client, Credentials, Step, attempt_token, error_detail, request_id};
 use haltgate_decision::{Digest, NanoUsd, hex};
-use haltgate_terminal::{ExitStatus, CliError};
-use haltgate_terminal::output::{self, Style};
 use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_terminal::output::{self, Style};
+use haltgate_terminal::{CliError, ExitStatus};
 use serde_json::json;
 use tokio::time::Instant;
 

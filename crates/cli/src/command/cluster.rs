@@ -2,16 +2,16 @@
 //! `activate-version`.
 
 mod backup;
-pub mod status_check;
 mod members;
 pub mod server;
 pub mod status;
+pub mod status_check;
 
 use haltgate_client::request_id;
 use haltgate_local_node::requests::bootstrap;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use serde_json::json;
 use haltgate_terminal::CliError;
+use serde_json::json;
 
 use crate::args::{ActivateVersion, Cluster, Init, Output, TransferLeader};
 

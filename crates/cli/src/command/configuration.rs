@@ -6,14 +6,14 @@
 mod execute;
 mod report;
 
+use haltgate_client::remote::Remote;
 use haltgate_planner::file::{self, Syntax};
 use haltgate_planner::plan::{self, Plan};
 use haltgate_planner::state::{self, State};
 use haltgate_planner::{channels, diff, issuers};
-use haltgate_client::remote::Remote;
-use haltgate_state_machine::Owner;
-use haltgate_terminal::{ExitStatus, input_file, output, CliError};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_state_machine::Owner;
+use haltgate_terminal::{CliError, ExitStatus, input_file, output};
 use serde_json::json;
 
 use self::execute::{execute, send};

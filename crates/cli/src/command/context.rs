@@ -24,7 +24,7 @@ use haltgate_connection::agent_connection::{enclosing_run, variable};
 use haltgate_connection::files::{AtomicFile, create_private_dir};
 use haltgate_connection::local_node::{LocalNode, state_dir};
 use haltgate_connection::saved_login::SavedLogin;
-use haltgate_terminal::{output, CliError};
+use haltgate_terminal::{CliError, output};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

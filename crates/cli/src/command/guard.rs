@@ -12,10 +12,10 @@ pub mod shadow;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_state_machine::{GuardScope, Scope};
-use haltgate_terminal::{output, CliError};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1::GuardConfig;
+use haltgate_state_machine::{GuardScope, Scope};
+use haltgate_terminal::{CliError, output};
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -67,10 +67,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
             }
         }
         Guard::Show {
-            remote,
-            scope,
-            owner,
-            ..
+            remote, scope, owner, ..
         } => {
             let scope = scopes::existing(&scope, &owner, &remote).await?;
             let guard = fetch(&remote.connect()?, &scope).await?.unwrap_or(admin::Guard {

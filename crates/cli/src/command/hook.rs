@@ -2,8 +2,8 @@
 
 use haltgate_coding_agents::hook::{self, Options};
 use haltgate_coding_agents::key_helper;
-use haltgate_terminal::output::outln;
 use haltgate_terminal::CliError;
+use haltgate_terminal::output::outln;
 
 use crate::args::Hook;
 

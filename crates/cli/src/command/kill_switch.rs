@@ -17,15 +17,15 @@ use std::time::Duration;
 use haltgate_client::remote::Remote;
 use haltgate_client::{error_detail, request_id};
 use haltgate_connection::local_node;
-use haltgate_state_machine::Scope;
-use haltgate_terminal::{ExitStatus, CliError};
-use haltgate_terminal::output::{self, Style};
 use haltgate_protocol::admin::halt_text::{
-    RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed,
-    mode_name, not_confirmed, released_messages,
+    RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed, mode_name,
+    not_confirmed, released_messages,
 };
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::HaltMode;
+use haltgate_state_machine::Scope;
+use haltgate_terminal::output::{self, Style};
+use haltgate_terminal::{CliError, ExitStatus};
 use serde_json::{Value, json};
 use tonic::Status;
 

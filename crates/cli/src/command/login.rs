@@ -1,12 +1,12 @@
 //! `haltgate login`, `haltgate logout` and `haltgate whoami`.
 
-use haltgate_decision::NanoUsd;
 use haltgate_connection::local_node::LocalNode;
 use haltgate_connection::saved_login::{Flow, SavedLogin, normalize_url};
-use haltgate_terminal::output::{self, one_line, outln};
+use haltgate_decision::NanoUsd;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use serde_json::json;
 use haltgate_terminal::CliError;
+use haltgate_terminal::output::{self, one_line, outln};
+use serde_json::json;
 
 use crate::args::{Login, Output, RemoteArgs};
 use crate::command::budget::{balance_json, print_balances};

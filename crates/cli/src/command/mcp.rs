@@ -10,14 +10,14 @@ use haltgate_client::Registration;
 use haltgate_coding_agents::hook::has_watcher;
 use haltgate_coding_agents::session_id_from_environment;
 use haltgate_coding_agents::setup::pin_file;
-use haltgate_decision::Digest;
 use haltgate_connection::agent_connection::{AgentConnection, Announcement, ConnectionOptions};
 use haltgate_connection::files::ProcessFile;
+use haltgate_decision::Digest;
 use haltgate_logging::LogFormat;
 use haltgate_mcp::http::{HttpError, HttpProxy};
 use haltgate_mcp::stdio::{ServerCommand, StdioError};
 use haltgate_mcp::{Config, ConnectError, Connection, Proxy};
-use haltgate_terminal::{ExitStatus, input_file, output, CliError};
+use haltgate_terminal::{CliError, ExitStatus, input_file, output};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::OnceCell;
 
@@ -97,9 +97,7 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
     };
     let bound = HttpProxy::bind(proxy, address, &url, token.as_deref()).await;
     let listener = bound.map_err(|error| match error {
-        HttpError::InvalidUrl | HttpError::InvalidToken | HttpError::Client(_) => {
-            CliError::usage(error)
-        }
+        HttpError::InvalidUrl | HttpError::InvalidToken | HttpError::Client(_) => CliError::usage(error),
         HttpError::Listen(..) => CliError::failure(error).with_hint("choose another address with `--listen`"),
     })?;
     output::announce_in_background(format!("listening on {}", listener.url()));

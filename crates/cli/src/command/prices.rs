@@ -3,16 +3,16 @@
 use std::path::Path;
 use std::time::SystemTime;
 
+use haltgate_connection::local_node;
 use haltgate_decision::{NanoUsd, Timestamp};
 use haltgate_health::Problem;
-use haltgate_connection::local_node;
 use haltgate_pipeline::prices::{DOWNLOAD_URL, PriceTable, PriceTableError};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_state_machine::GuardScope;
 use haltgate_state_machine::row::price::PriceFile;
-use haltgate_terminal::output::{self, outln};
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use serde_json::{Value, json};
 use haltgate_terminal::CliError;
+use haltgate_terminal::output::{self, outln};
+use serde_json::{Value, json};
 
 use crate::args::{ChangePrices, Output, Prices, RemoteArgs, ShowPrices};
 use crate::error::file_error;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_client::{Client, Credentials, TokenFile};
+use haltgate_decision::identity::Identity;
 use haltgate_local_node::dev_node::client_credentials;
 use haltgate_logging::LogFormat;
 use haltgate_proxy::{Config, Proxy, Relay, StartError};
-use haltgate_decision::identity::Identity;
-use haltgate_terminal::{output, CliError};
+use haltgate_terminal::{CliError, output};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::args;

@@ -6,11 +6,11 @@
 
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_state_machine::Scope;
-use haltgate_terminal::{output, CliError};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::guards_check_request::Subject;
 use haltgate_protocol::proto::shackle::v1::{SessionState, SessionStatus};
+use haltgate_state_machine::Scope;
+use haltgate_terminal::{CliError, output};
 use serde_json::json;
 use tonic::Code;
 

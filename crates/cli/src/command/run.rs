@@ -1,8 +1,8 @@
 //! `haltgate run`: runs a command whose model requests pass through a proxy.
 
-use haltgate_run::Options;
 use haltgate_decision::NanoUsd;
 use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_run::Options;
 use haltgate_terminal::CliError;
 
 use crate::args::Run;

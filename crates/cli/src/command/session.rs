@@ -10,9 +10,9 @@ mod runs;
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_decision::NanoUsd;
-use haltgate_terminal::{output, CliError};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_terminal::{CliError, output};
 use serde_json::{Value, json};
 
 use crate::args::{Output, Session, SessionLabels};

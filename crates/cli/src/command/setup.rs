@@ -3,10 +3,10 @@
 use haltgate_coding_agents::FileChange;
 use haltgate_coding_agents::setup::{Installation, OnGuardReplaced, Options, Target, managed_files};
 use haltgate_connection::agent_connection::preset_guard;
-use haltgate_terminal::output::{self, outln};
 use haltgate_protocol::proto::shackle::v1 as sp;
-use serde_json::json;
 use haltgate_terminal::CliError;
+use haltgate_terminal::output::{self, outln};
+use serde_json::json;
 
 use crate::args::{McpSelection, Output, Setup};
 use crate::command::guard;

@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 
 use haltgate_decision::NanoUsd;
-use haltgate_terminal::output::{self, outln};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use serde_json::{Map, Value, json};
 use haltgate_terminal::CliError;
+use haltgate_terminal::output::{self, outln};
+use serde_json::{Map, Value, json};
 
 use crate::args::{Output, Usage, UsagePeriod};
 use crate::results;

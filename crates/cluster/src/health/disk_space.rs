@@ -22,8 +22,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use haltgate_store::{DiskMonitor, DiskPressure, DiskSpace};
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_store::{DiskMonitor, DiskPressure, DiskSpace};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -9,8 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_store::{Member, Vote};
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_store::{Member, Vote};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;

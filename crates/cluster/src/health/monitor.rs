@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::Timestamp;
-use haltgate_store::Member;
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_store::Member;
 use tokio::time::Instant;
 
 use crate::error::OutOfService;

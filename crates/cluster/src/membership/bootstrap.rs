@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use haltgate_state_machine::command::{Init, Principal};
 use haltgate_state_machine::{Command, Guard, Reply};
 use haltgate_store::Member;
-use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use tokio::time::Instant;
 
 use crate::audit_signing_key::SigningKey;

@@ -16,10 +16,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use haltgate_state_machine::command::{ActivateVersion, Principal, RecordMembership};
 use haltgate_state_machine::{Command, Refusal, Reply};
 use haltgate_store::{Member, injected_bug};
-use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};

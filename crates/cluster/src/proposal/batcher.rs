@@ -17,11 +17,11 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
+use haltgate_limits::QuotaPool;
 use haltgate_state_machine::{Batch, Refusal, Reply};
 use haltgate_store::{Payload, injected_bug};
 use openraft::errors::{ClientWriteError, RaftError};
 use tokio::time::{Instant, sleep_until};
-use haltgate_limits::QuotaPool;
 
 use crate::error::Unavailable;
 use crate::proposal::encoded_command::EncodedCommand;

@@ -5,10 +5,10 @@
 //! forwarded command and encodes it again.
 
 use haltgate_decision::OrganizationId;
+use haltgate_limits::QuotaKey;
 use haltgate_state_machine::Command;
 use haltgate_store::injected_bug;
 use prost::bytes::Bytes;
-use haltgate_limits::QuotaKey;
 
 /// An encoded command, with the properties that determine how it is queued and retried.
 #[derive(Debug, Clone)]

@@ -8,9 +8,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_store::Member;
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use haltgate_protocol::proto::haltgate::peer::v1::forward_response::Outcome;
+use haltgate_store::Member;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};

@@ -9,10 +9,10 @@
 use std::sync::Arc;
 
 use haltgate_decision::OrganizationId;
+use haltgate_limits::{Permit, QuotaKey, QuotaPool};
 use haltgate_state_machine::Reply;
 use opentelemetry::Context;
 use tokio::sync::{mpsc, oneshot};
-use haltgate_limits::{Permit, QuotaKey, QuotaPool};
 
 use crate::error::Unavailable;
 use crate::proposal::encoded_command::EncodedCommand;

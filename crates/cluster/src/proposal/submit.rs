@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_protocol::proto::haltgate::peer::v1::forward_response::Outcome;
 use haltgate_state_machine::refusal::InvalidError;
 use haltgate_state_machine::{Command, Refusal, Reply};
 use haltgate_store::Member;
-use haltgate_protocol::proto::haltgate::peer::v1 as peer;
-use haltgate_protocol::proto::haltgate::peer::v1::forward_response::Outcome;
 use prost::bytes::Bytes;
 use tokio::time::Instant;
 use tonic::Response;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use haltgate_store::{Cursor, StoreError};
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_store::{Cursor, StoreError};
 use tokio::time::{sleep, timeout};
 
 use super::{ArgumentRecorder, BATCH_DELAY, decode};

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use haltgate_archive::{DECODED_BYTES_MAX, EntryRange, Segment};
 use haltgate_audit::Entry;
 use haltgate_audit::seal::Seal;
-use haltgate_store::{History, StoreError};
-use haltgate_archive::{DECODED_BYTES_MAX, EntryRange, Segment};
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_store::{History, StoreError};
 use tonic::{Status, Streaming};
 
 use crate::audit_log::AuditLog;

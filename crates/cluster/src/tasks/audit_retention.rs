@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use haltgate_archive::{EntryRange, Location, ObjectStorage, Segment};
 use haltgate_decision::DurationNs;
 use haltgate_state_machine::command::{RecordRetention, RetentionEvent};
 use haltgate_state_machine::row::Chain;
 use haltgate_state_machine::{Command, Reply};
 use haltgate_store::StoreError;
-use haltgate_archive::{EntryRange, Location, ObjectStorage, Segment};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;

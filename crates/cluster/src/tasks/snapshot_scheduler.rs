@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use haltgate_store::{SnapshotData, Snapshots, StoreError};
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
+use haltgate_store::{SnapshotData, Snapshots, StoreError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use haltgate_store::Member;
 use haltgate_protocol::proto::haltgate::peer::v1::peer_client::PeerClient;
+use haltgate_store::Member;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use haltgate_store::{Member, Progress};
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use haltgate_protocol::proto::haltgate::peer::v1::peer_client::PeerClient;
+use haltgate_store::{Member, Progress};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;

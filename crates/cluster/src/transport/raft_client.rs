@@ -7,9 +7,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
-use haltgate_store::{Member, Raft, Snapshot, SnapshotData, Vote};
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use haltgate_protocol::proto::haltgate::peer::v1::install_snapshot_request::Part;
+use haltgate_store::{Member, Raft, Snapshot, SnapshotData, Vote};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes};

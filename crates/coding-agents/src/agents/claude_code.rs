@@ -7,8 +7,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use haltgate_http_client::roots_at;
 use haltgate_connection::agent_connection::variable;
+use haltgate_http_client::roots_at;
 use haltgate_model_api::{Family, Provider};
 use haltgate_proxy::Proxy;
 use haltgate_terminal::output;

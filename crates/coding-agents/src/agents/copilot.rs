@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use haltgate_http_api::parse_object;
 use haltgate_connection::agent_connection::variable;
+use haltgate_http_api::parse_object;
 use haltgate_model_api::Family;
-use haltgate_terminal::output;
 use haltgate_protocol::ValidationError;
+use haltgate_terminal::output;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};

@@ -11,15 +11,15 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use haltgate_client::remote::AGENT_RPC_TIMEOUT;
-use haltgate_decision::denial_text::approval_notice;
-use haltgate_http_api::{Decision, explain};
 use haltgate_connection::agent_connection::variable;
 use haltgate_connection::files::{ProcessFile, open_if_locked};
 use haltgate_connection::local_node::state_dir;
-use haltgate_terminal::output;
+use haltgate_decision::denial_text::approval_notice;
+use haltgate_http_api::{Decision, explain};
 use haltgate_protocol::RpcError;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1::ApprovalStatus;
+use haltgate_terminal::output;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
@@ -188,7 +188,10 @@ impl HookCall<'_> {
         }
         // The tool runs as soon as the user confirms the prompt, which would bypass the approvers
         // that a level requires.
-        self.needs_level_approvers = approval.ballot.as_ref().is_some_and(|ballot| !ballot.requirements.is_empty());
+        self.needs_level_approvers = approval
+            .ballot
+            .as_ref()
+            .is_some_and(|ballot| !ballot.requirements.is_empty());
         let prompt = OpenPrompt::new(
             self.options.agent.0,
             &self.input,

@@ -7,9 +7,9 @@ use std::io;
 use haltgate_client::remote::RequestError;
 use haltgate_connection::NodeError;
 use haltgate_connection::agent_connection::ConnectionError;
+use haltgate_protocol::{RpcError, ValidationError};
 use haltgate_terminal::input_file::StdinError;
 use haltgate_terminal::{Diagnostic as _, FileError};
-use haltgate_protocol::{RpcError, ValidationError};
 use tonic::Status;
 
 /// The reason why a call cannot be checked or reported.

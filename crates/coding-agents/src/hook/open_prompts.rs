@@ -7,9 +7,9 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use haltgate_connection::files::ancestors;
 use haltgate_decision::params::secret::MarkedParams;
 use haltgate_inspect::redact::redact;
-use haltgate_connection::files::ancestors;
 use haltgate_terminal::output;
 use nix::errno::Errno;
 use nix::unistd::{Pid, getpgid};

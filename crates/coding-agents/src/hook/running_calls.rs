@@ -10,11 +10,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use haltgate_decision::Digest;
 use haltgate_connection::files::create_private_dir;
 use haltgate_connection::local_node::state_dir;
-use haltgate_terminal::file_error;
+use haltgate_decision::Digest;
 use haltgate_protocol::proto::shackle::v1::MachineFacts;
+use haltgate_terminal::file_error;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -10,10 +10,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use haltgate_decision::Digest;
-use haltgate_inspect::machine::WriteKind;
 use haltgate_connection::files::create_private_dir;
 use haltgate_connection::local_node::state_dir;
+use haltgate_decision::Digest;
+use haltgate_inspect::machine::WriteKind;
 use serde::{Deserialize, Serialize};
 
 use super::paths;

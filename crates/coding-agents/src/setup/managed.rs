@@ -2,8 +2,8 @@
 //!
 //! They name only the cluster and its proxy. Each user's own login provides the credential.
 
-use haltgate_http_client::roots_at;
 use haltgate_connection::agent_connection::Cluster;
+use haltgate_http_client::roots_at;
 use haltgate_terminal::output;
 
 use super::error::SetupError;

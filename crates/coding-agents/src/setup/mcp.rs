@@ -173,8 +173,7 @@ impl Target {
         if !servers.is_empty() {
             output::note("listing the tools of the MCP servers");
             create_private_dir(&self.empty_dir())?;
-            let listed =
-                try_join_all(servers.iter().map(|(name, command)| pin_tools(name, command))).await?;
+            let listed = try_join_all(servers.iter().map(|(name, command)| pin_tools(name, command))).await?;
             let _ = std::fs::remove_dir_all(self.empty_dir());
             let names = Vec::from_iter(servers.keys().cloned());
             let catalog = match plan.is_local {

@@ -15,13 +15,13 @@ use haltgate_connection::NodeError;
 use haltgate_connection::local_node::{LocalNode, ORGANIZATION_SCOPE, state_dir};
 use haltgate_mcp::pins::PinFile;
 use haltgate_mcp::read_only_tools::catalog_entries;
-use haltgate_terminal::output;
+use haltgate_protocol::RpcError;
 use haltgate_protocol::guard_config::file;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1::{GuardConfig, ToolFact};
+use haltgate_terminal::output;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
-use haltgate_protocol::RpcError;
 
 use super::error::SetupError;
 use super::{read_record, write_private, write_record};

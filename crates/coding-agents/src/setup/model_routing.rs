@@ -5,9 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
-use haltgate_http_client::roots_at;
 use haltgate_connection::agent_connection::variable;
 use haltgate_connection::saved_login::SavedLogin;
+use haltgate_http_client::roots_at;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

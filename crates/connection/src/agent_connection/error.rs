@@ -2,9 +2,9 @@
 
 use haltgate_client::OpenError;
 use haltgate_client::remote::RequestError;
+use haltgate_protocol::ValidationError;
 use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 use tonic::Status;
-use haltgate_protocol::ValidationError;
 
 use crate::NodeError;
 use crate::saved_login::LoginError;

@@ -1,8 +1,8 @@
 //! Renders what is blocked now, and how to lift each block.
 
+use haltgate_protocol::admin::block_title;
 use haltgate_protocol::proto::haltgate::admin::v1::{Block, BlockKind};
 use maud::{Markup, html};
-use haltgate_protocol::admin::block_title;
 
 use crate::view::format::{self, budget_name, identity, relative_time, sentence_case};
 use crate::view::table::{Column, table};

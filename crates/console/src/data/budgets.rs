@@ -4,9 +4,9 @@
 //! period, it uses the average since the budget was created.
 
 use haltgate_decision::Pattern;
-use haltgate_state_machine::row::budget::{UNLIMITED, Unit};
 use haltgate_protocol::RpcError;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_state_machine::row::budget::{UNLIMITED, Unit};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;

@@ -4,7 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_protocol::RpcError;
-use haltgate_protocol::proto::haltgate::admin::v1::{UsageGetRequest, UsageGetResponse, UsageInterval, UsageRow};
+use haltgate_protocol::proto::haltgate::admin::v1::{
+    UsageGetRequest, UsageGetResponse, UsageInterval, UsageRow,
+};
 use haltgate_protocol::proto::shackle::v1::Verdict;
 use maud::{Markup, html};
 

@@ -3,11 +3,11 @@
 use axum::response::Response;
 use haltgate_conversions::admin::answer::{Question, remember_request};
 use haltgate_conversions::pagination::PAGE_MAX;
+use haltgate_protocol::admin::display_subject;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{RpcError, ValidationError};
 use maud::{Markup, html};
-use haltgate_protocol::admin::display_subject;
 
 use crate::auth::PageContext;
 use crate::form::CsrfForm;

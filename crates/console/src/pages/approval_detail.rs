@@ -10,9 +10,10 @@ use axum::extract::Path;
 use axum::response::Response;
 use futures::FutureExt as _;
 use haltgate_audit::facts::DecisionInputs;
+use haltgate_conversions::admin::approval::{info_digest, masked_info_digest};
+use haltgate_conversions::admin::ballot;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{Digest, ModelAliases, Pattern, ToolName, hex, unhex};
-use haltgate_conversions::admin::approval::{info_digest, masked_info_digest};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::ApprovalDecision;
 use haltgate_protocol::proto::haltgate::audit::v1::AuditSearchRequest;
@@ -20,7 +21,6 @@ use haltgate_protocol::proto::shackle::v1::{ApprovalStatus, Evidence, SessionSta
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
-use haltgate_conversions::admin::ballot;
 
 use crate::auth::PageContext;
 use crate::data::arguments::RecordedArguments;
@@ -333,7 +333,8 @@ async fn scoring_rules(
             ..Default::default()
         };
         let stored = ctx.call(request).await.unwrap_or_default().guard;
-        let Some(guard) = stored.and_then(|stored| haltgate_conversions::guard_config::guard(&stored.config?).ok())
+        let Some(guard) =
+            stored.and_then(|stored| haltgate_conversions::guard_config::guard(&stored.config?).ok())
         else {
             continue;
         };

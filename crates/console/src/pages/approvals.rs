@@ -5,6 +5,7 @@
 
 use axum::response::Response;
 use futures::{StreamExt as _, stream};
+use haltgate_conversions::admin::ballot;
 use haltgate_decision::{hex, unhex};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
@@ -12,7 +13,6 @@ use haltgate_protocol::proto::shackle::v1::ApprovalStatus;
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
-use haltgate_conversions::admin::ballot;
 
 use crate::auth::PageContext;
 use crate::data::arguments::RecordedArguments;

@@ -7,7 +7,6 @@
 mod simulation;
 
 use axum::response::Response;
-use haltgate_state_machine::{GuardScope, Owner};
 use haltgate_protocol::agent::labels::describe_findings;
 use haltgate_protocol::guard_config::file;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
@@ -15,6 +14,7 @@ use haltgate_protocol::proto::haltgate::admin::v1::guards_check_request::Subject
 use haltgate_protocol::proto::shackle::v1::{GuardConfig, Verdict};
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError, ValidationError};
+use haltgate_state_machine::{GuardScope, Owner};
 use maud::{Markup, html};
 use similar::{ChangeTag, TextDiff};
 

@@ -9,8 +9,8 @@ use axum::response::Response;
 use futures::FutureExt as _;
 use haltgate_conversions::admin::detector::integrity_name;
 use haltgate_protocol::admin::halt_text::{
-    RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed,
-    not_confirmed, released_messages, unreachable_message,
+    RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed, not_confirmed,
+    released_messages, unreachable_message,
 };
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::HaltMode;

@@ -4,8 +4,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use haltgate_decision::identity::TOKEN_SEPARATOR;
 use haltgate_decision::NanoUsd;
+use haltgate_decision::identity::TOKEN_SEPARATOR;
 use haltgate_state_machine::RunId;
 use haltgate_state_machine::row::BudgetTarget;
 use maud::{Markup, html};

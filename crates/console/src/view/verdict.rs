@@ -97,8 +97,8 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     let details = match &reason {
         Some(Reason::Policy(rule)) => {
             let signals = metadata.signals.iter();
-            let signals =
-                signals.filter(|signal| haltgate_protocol::agent::labels::is_relevant(*signal, &entry.reason));
+            let signals = signals
+                .filter(|signal| haltgate_protocol::agent::labels::is_relevant(*signal, &entry.reason));
             let signals: haltgate_decision::Signals = signals.collect();
             html! {
                 @if let Some(message) = messages.get(rule) {

@@ -3,11 +3,11 @@
 use haltgate_audit::detail::BalanceReading;
 use haltgate_audit::facts::DecisionInputs;
 use haltgate_decision::{CredentialId, Digest, DurationNs, Reason};
-use haltgate_state_machine::command::{IssuePersonalKey, Principal, RevokeCredential};
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::proto::haltgate::audit::v1::AuditSession;
 use haltgate_protocol::proto::shackle::v1::{AuditEntry, SessionState};
 use haltgate_protocol::validate::{ValidationError, visible_name};
+use haltgate_state_machine::command::{IssuePersonalKey, Principal, RevokeCredential};
 
 use super::{LABEL_BYTES_MAX, revoke_credential};
 use crate::request_fingerprint::Fingerprint;

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_decision::OrganizationId;
-use haltgate_state_machine::command::{ForgetAnswer, Principal};
-use haltgate_state_machine::row::answer::{Answer, AnswerId};
 use haltgate_protocol::agent::nanoseconds;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1::ApprovalStatus;
 use haltgate_protocol::validate::{ValidationError, bounded, id};
+use haltgate_state_machine::command::{ForgetAnswer, Principal};
+use haltgate_state_machine::row::answer::{Answer, AnswerId};
 
 use crate::admin::REASON_BYTES_MAX;
 use crate::admin::approval::masked_info_digest;

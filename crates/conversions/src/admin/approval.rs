@@ -8,10 +8,17 @@
 //! request's fields, so that a retry can be recognized.
 
 use haltgate_audit::detail::BalanceReading;
+use haltgate_decision::params::PARAMS_BYTES_MAX;
 use haltgate_decision::params::secret::MarkedParams;
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{
     AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, ToolName, params,
+};
+use haltgate_protocol::agent::{labels, marked_params, nanoseconds};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::validate::{
+    ValidationError, bounded, id, optional, parse_enum, reject, text_or_empty,
 };
 use haltgate_state_machine::command::{ApprovalDecision, Decide, Principal, Successor};
 pub use haltgate_state_machine::guard::agent_text::ATTRIBUTION;
@@ -20,11 +27,6 @@ use haltgate_state_machine::row::answer::{ANSWER_SECONDS_MAX, Offer};
 use haltgate_state_machine::row::approval::Metering;
 use haltgate_state_machine::row::proposal::ReviewedProposal;
 use haltgate_state_machine::row::{Approval, ApprovalStatus};
-use haltgate_protocol::agent::{labels, marked_params, nanoseconds};
-use haltgate_decision::params::PARAMS_BYTES_MAX;
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_protocol::validate::{ValidationError, bounded, id, optional, parse_enum, reject, text_or_empty};
 
 use crate::admin::{REASON_BYTES_MAX, ballot};
 use crate::agent::{digest_bytes, proposal, session_id};

@@ -1,9 +1,9 @@
 //! Conversion and display of the level, the votes and the evidence of an approval request.
 
 use haltgate_decision::{Digest, Pattern};
-use haltgate_state_machine::row::level::{Ballot, Requirement, required_role};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::validate::ValidationError;
+use haltgate_state_machine::row::level::{Ballot, Requirement, required_role};
 
 pub(super) fn message(ballot: &Ballot) -> admin::Ballot {
     let requirement = |requirement: &Requirement| admin::ApprovalRequirement {
@@ -47,20 +47,17 @@ pub(super) fn parse(message: &admin::Ballot) -> Result<Box<Ballot>, ValidationEr
 
 /// Describes the users who must approve, or returns `None` if any one approver decides.
 pub fn required_approvers(approval: &admin::Approval) -> Option<String> {
-    required_ballot(approval)
-        .map(|ballot| required_role(&ballot.requirements))
+    required_ballot(approval).map(|ballot| required_role(&ballot.requirements))
 }
 
 /// Returns whether the level of the request permits the user to decide on it.
 pub fn is_eligible(approval: &admin::Approval, identity: &str) -> bool {
-    required_ballot(approval)
-        .is_none_or(|ballot| ballot.is_eligible(identity))
+    required_ballot(approval).is_none_or(|ballot| ballot.is_eligible(identity))
 }
 
 /// Returns whether the user has already approved the request.
 pub fn has_voted(approval: &admin::Approval, identity: &str) -> bool {
-    required_ballot(approval)
-        .is_some_and(|ballot| ballot.has_voted(identity))
+    required_ballot(approval).is_some_and(|ballot| ballot.has_voted(identity))
 }
 
 /// Returns whether the user's vote is the only one that the request needs, which an edit requires.

@@ -1,14 +1,14 @@
 //! Describes each [`Block`] and the command that lifts it, for the CLI and the console.
 
 use haltgate_decision::Timestamp;
-use haltgate_state_machine::Owner;
-use haltgate_state_machine::ScopeId;
-use haltgate_state_machine::budget::BalanceView;
-use haltgate_state_machine::query::{Block, BlockCause};
 use haltgate_protocol::agent::nanoseconds;
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::proto::haltgate::admin::v1::BlockKind;
 use haltgate_protocol::validate::text_or_empty;
+use haltgate_state_machine::Owner;
+use haltgate_state_machine::ScopeId;
+use haltgate_state_machine::budget::BalanceView;
+use haltgate_state_machine::query::{Block, BlockCause};
 
 /// Converts a block to a message for a user who belongs to `reader`.
 pub fn to_proto(block: &Block, reader: Owner) -> proto::Block {

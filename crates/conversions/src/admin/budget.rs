@@ -1,6 +1,11 @@
 //! Conversion of the requests and responses of the `Budgets` service.
 
 use haltgate_decision::{Attribute, BudgetName, DurationNs, OrganizationId, Pattern, Period};
+use haltgate_protocol::agent::nanoseconds;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::validate::{
+    ValidationError, bounded, max_items, optional, reject, text_or_empty, visible_name,
+};
 use haltgate_state_machine::budget::BalanceView;
 use haltgate_state_machine::command::{
     BalanceSelector, BudgetAction, BudgetSettings, ChangeBudget, Principal,
@@ -9,9 +14,6 @@ use haltgate_state_machine::query::BalanceFilter;
 use haltgate_state_machine::row::budget::{Filter, Override, UNLIMITED, Unit};
 use haltgate_state_machine::row::usage::Label;
 use haltgate_state_machine::row::{BalanceKey, Budget, BudgetId, BudgetTarget};
-use haltgate_protocol::agent::nanoseconds;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::validate::{ValidationError, bounded, max_items, optional, reject, text_or_empty, visible_name};
 
 use crate::admin::{REASON_BYTES_MAX, time_zone};
 use crate::pagination::{self, Page};

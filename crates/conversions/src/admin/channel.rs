@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::validate::{ValidationError, bounded, reject};
 use haltgate_state_machine::command::{ChangeChannel, ChannelAction, Principal};
 use haltgate_state_machine::row::channel::{
     ChannelEvent, ChannelFormat, ChannelId, Destination, Secret, StoredChannel, origin,
 };
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::validate::{ValidationError, bounded, reject};
 
 use crate::admin::REASON_BYTES_MAX;
 use crate::request_fingerprint::Fingerprint;

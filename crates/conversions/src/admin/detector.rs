@@ -1,12 +1,12 @@
 //! Conversion of the messages of the `Detectors` service.
 
 use haltgate_decision::{AgentId, HaltMode, OrganizationId};
-use haltgate_state_machine::command::{DetectorReport, Principal, RequireCheckIn};
-use haltgate_state_machine::row::detector::{CHECK_IN_SECONDS, Severity};
-use haltgate_state_machine::row::{CheckInRequirement, DetectorId};
 use haltgate_protocol::agent::nanoseconds;
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, bounded, id, parse_enum, reject};
+use haltgate_state_machine::command::{DetectorReport, Principal, RequireCheckIn};
+use haltgate_state_machine::row::detector::{CHECK_IN_SECONDS, Severity};
+use haltgate_state_machine::row::{CheckInRequirement, DetectorId};
 
 use crate::admin::REASON_BYTES_MAX;
 use crate::pagination::{self, Page};

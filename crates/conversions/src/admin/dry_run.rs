@@ -4,13 +4,13 @@
 //! whether it may call a tool.
 
 use haltgate_decision::{AgentId, Attribution, Digest, GuardId, NanoUsd, OrganizationId, SessionId};
-use haltgate_state_machine::guard::evaluate::RuleEvaluation;
-use haltgate_state_machine::reply::VerdictReply;
-use haltgate_state_machine::{GuardPath, Scope};
 use haltgate_protocol::agent::verdict;
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::proto::shackle::v1 as shackle;
 use haltgate_protocol::validate::{ValidationError, id, optional, reject};
+use haltgate_state_machine::guard::evaluate::RuleEvaluation;
+use haltgate_state_machine::reply::VerdictReply;
+use haltgate_state_machine::{GuardPath, Scope};
 
 use crate::guard_config::effective_config;
 

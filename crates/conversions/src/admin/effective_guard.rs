@@ -9,14 +9,14 @@
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{Signal, Signals, ToolName};
+use haltgate_protocol::guard_config::file::key_path;
+use haltgate_protocol::money;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_state_machine::guard::shadow::SUSPENDED_SETTINGS;
 use haltgate_state_machine::query::GuardPreview;
 use haltgate_state_machine::row::{SharedGuard, Window};
 use haltgate_state_machine::{BudgetScope, Guard, GuardPath, GuardScope, Owner, Setting, SettingSet};
 use serde_json::Value;
-use haltgate_protocol::guard_config::file::key_path;
-use haltgate_protocol::money;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 
 use crate::guard_config::guard_config;
 
@@ -222,10 +222,7 @@ fn entries(path: &GuardPath) -> Vec<Entry> {
         }
     }
     let effective = &effective_guard(path);
-    for setting in Setting::ALL
-        .iter()
-        .filter(|setting| setting.is_merged)
-    {
+    for setting in Setting::ALL.iter().filter(|setting| setting.is_merged) {
         add(
             setting,
             render(effective, setting),

@@ -1,9 +1,9 @@
 //! Guard bundles, which write several guards atomically and may carry a signature over all of them.
 
-use haltgate_state_machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle};
-use haltgate_state_machine::{Guard, GuardScope};
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, bounded, max_items, reject};
+use haltgate_state_machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle};
+use haltgate_state_machine::{Guard, GuardScope};
 
 use crate::admin::{REASON_BYTES_MAX, scoped_guard};
 use crate::request_fingerprint::Fingerprint;

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 
 use haltgate_decision::{AgentId, DurationNs, Keyword};
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::validate::{ValidationError, bounded, id, reject, text_or_empty, visible_name};
 use haltgate_state_machine::command::{Principal, SetIssuer};
 use haltgate_state_machine::row::channel::origin;
 use haltgate_state_machine::row::issuer::{
@@ -11,8 +13,6 @@ use haltgate_state_machine::row::issuer::{
     LoginSettings, RoleRule,
 };
 use haltgate_state_machine::row::refusal::InvalidError;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::validate::{ValidationError, bounded, id, reject, text_or_empty, visible_name};
 
 use crate::admin::REASON_BYTES_MAX;
 use crate::request_fingerprint::Fingerprint;

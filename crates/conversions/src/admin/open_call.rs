@@ -1,12 +1,12 @@
 //! The messages that list, abort and reconcile calls whose outcome is not known.
 
+use haltgate_protocol::agent::nanoseconds;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::validate::{ValidationError, reject, text_or_empty};
 use haltgate_state_machine::Scope;
 use haltgate_state_machine::command::{AbortCall, Principal, ReconcileCall};
 use haltgate_state_machine::query::CallFilter;
 use haltgate_state_machine::row::outcome::{OpenCall, ReconciledOutcome};
-use haltgate_protocol::agent::nanoseconds;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::validate::{ValidationError, reject, text_or_empty};
 
 use super::justification;
 use crate::agent::{above_zero, session_id};

@@ -1,10 +1,10 @@
 //! Conversion for `Guards.Simulate`.
 
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::validate::{ValidationError, reject};
 use haltgate_state_machine::GuardScope;
 use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{Principal, PutGuard};
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::validate::{ValidationError, reject};
 
 use crate::admin::scoped_guard;
 use crate::audit_search::{Filter, time_range};

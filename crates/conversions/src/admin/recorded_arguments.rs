@@ -1,12 +1,12 @@
 //! Conversion of the requests of the `Arguments` service.
 
 use haltgate_decision::{ApprovalId, DurationNs};
-use haltgate_state_machine::Scope;
-use haltgate_state_machine::command::{EraseArguments, Principal};
-use haltgate_state_machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall, Stage};
 use haltgate_protocol::agent::nanoseconds;
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, bounded, id, max_items, reject};
+use haltgate_state_machine::Scope;
+use haltgate_state_machine::command::{EraseArguments, Principal};
+use haltgate_state_machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall, Stage};
 
 use crate::admin::REASON_BYTES_MAX;
 use crate::agent::session_id;

@@ -1,10 +1,10 @@
 //! Conversion of the messages about runs.
 
-use haltgate_state_machine::row::Run;
-use haltgate_state_machine::{RunId, Scope};
 use haltgate_protocol::agent::{labels, nanoseconds};
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, text_or_empty};
+use haltgate_state_machine::row::Run;
+use haltgate_state_machine::{RunId, Scope};
 
 use crate::agent::session_id;
 

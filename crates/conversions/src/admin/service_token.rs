@@ -1,12 +1,12 @@
 //! Conversion of the messages of the `Tokens` service.
 
 use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId};
-use haltgate_state_machine::command::{IssueToken, Principal, RevokeToken};
-use haltgate_state_machine::query::TokenCursor;
-use haltgate_state_machine::row::{Credential, TokenAccess};
 use haltgate_protocol::agent::nanoseconds;
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, bounded, id, reject};
+use haltgate_state_machine::command::{IssueToken, Principal, RevokeToken};
+use haltgate_state_machine::query::TokenCursor;
+use haltgate_state_machine::row::{Credential, TokenAccess};
 
 use crate::admin::REASON_BYTES_MAX;
 use crate::pagination::{self, Page};

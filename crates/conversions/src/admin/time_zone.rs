@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use haltgate_decision::TimeZone;
-use jiff::tz::{Offset, TimeZoneDatabase};
 use haltgate_protocol::validate::ValidationError;
+use jiff::tz::{Offset, TimeZoneDatabase};
 
 /// The years 2025 to 2099, whose transitions are stored, in seconds since the Unix epoch.
 const COVERED: Range<i64> = 1_735_689_600..4_102_444_800;

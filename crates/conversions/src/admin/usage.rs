@@ -3,14 +3,14 @@
 use std::ops::Bound;
 
 use haltgate_decision::{Attribute, OrganizationId, Timestamp};
+use haltgate_protocol::agent::nanoseconds;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::validate::{ValidationError, bounded, max_items, parse_enum, reject, text_or_empty};
 use haltgate_state_machine::Scope;
 use haltgate_state_machine::query::{Page, UsageFilter, UsageGroup, UsageLimitError, UsageReport};
 use haltgate_state_machine::row::UsageTotals;
 use haltgate_state_machine::row::usage::{Interval, Label, UsageName};
 use prost::Message as _;
-use haltgate_protocol::agent::nanoseconds;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::validate::{ValidationError, bounded, max_items, parse_enum, reject, text_or_empty};
 
 /// The default number of rows in a page. It is larger than for other lists, because the node adds
 /// up the whole time range again for each page.

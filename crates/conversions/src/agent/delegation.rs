@@ -1,10 +1,10 @@
 //! Conversion of the Delegate request, which opens a child session.
 
 use haltgate_decision::{Digest, DurationNs, ToolPattern};
-use haltgate_state_machine::command::{Delegate, Principal};
 use haltgate_protocol::money;
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, reject};
+use haltgate_state_machine::command::{Delegate, Principal};
 
 use crate::agent::session_id;
 use crate::guard_config::setting::Setting;

@@ -1,9 +1,9 @@
 //! Conversion of the parts of a call that only loop detection uses.
 
-use haltgate_state_machine::row::conversation::{CALL_MARKERS_MAX, ConversationMarkers};
 use haltgate_decision::breaker::loops::PREVIOUS_MARKERS_MAX;
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, max_items};
+use haltgate_state_machine::row::conversation::{CALL_MARKERS_MAX, ConversationMarkers};
 
 /// The verbs with which the name of a tool that only reads starts, possibly after a product's name.
 const READING_VERBS: [&str; 13] = [

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use haltgate_decision::NanoUsd;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::validate::{ValidationError, bounded, max_items, parse_enum, reject};
 use haltgate_state_machine::Quote;
 use haltgate_state_machine::command::ModelCall;
 use haltgate_state_machine::row::budget::CALL_TOKENS_MAX;
-use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_protocol::validate::{ValidationError, bounded, max_items, parse_enum, reject};
 
 use crate::agent::tool_name;
 use crate::request_fingerprint::Fingerprint;

@@ -3,11 +3,13 @@
 use haltgate_audit::crypto::signer::verifies;
 use haltgate_decision::tool_catalog::BlastRadius;
 use haltgate_decision::{Digest, Keyword, RequestId, SessionId, ToolName, hex, unhex};
+use haltgate_protocol::guard_config::catalog::optional_one_of;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::validate::{
+    ValidationError, bounded, id, max_items, optional, reject, text_or_empty, visible_name,
+};
 use haltgate_state_machine::row::level::EVIDENCE_MAX;
 use haltgate_state_machine::row::proposal::{Evidence, Proposal};
-use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_protocol::validate::{ValidationError, bounded, id, max_items, optional, reject, text_or_empty, visible_name};
-use haltgate_protocol::guard_config::catalog::optional_one_of;
 
 // A proposal is written to the Raft log and an approver must read it, so these limits are low.
 const PURPOSE_BYTES_MAX: usize = 1_024;

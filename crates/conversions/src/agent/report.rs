@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_decision::breaker::session_limits::has_error_signal;
 use haltgate_decision::{AttemptToken, Digest, Keyword, NanoUsd, RequestId};
-use haltgate_state_machine::command::{Execution, PostExec, Principal, Usage};
 use haltgate_protocol::agent::report::ERROR_MESSAGE_BYTES_MAX;
 use haltgate_protocol::money;
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, is_visible, optional, parse_enum, reject};
+use haltgate_state_machine::command::{Execution, PostExec, Principal, Usage};
 
 use super::{LABEL_BYTES_MAX, above_zero, session_id};
 use crate::request_fingerprint::{Fingerprint, optional_request};

@@ -8,14 +8,14 @@ use std::collections::HashMap;
 use haltgate_decision::NanoUsd;
 use haltgate_decision::breaker::session_limits::Window;
 use haltgate_decision::{Timestamp, ToolName};
-use haltgate_state_machine::Guard;
-use haltgate_state_machine::query::SessionView;
-use haltgate_state_machine::row::Session;
-use haltgate_state_machine::row::outcome::AbortedCall;
 use haltgate_protocol::agent::{labels, nanoseconds};
 use haltgate_protocol::money;
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::validate::text_or_empty;
+use haltgate_state_machine::Guard;
+use haltgate_state_machine::query::SessionView;
+use haltgate_state_machine::row::Session;
+use haltgate_state_machine::row::outcome::AbortedCall;
 
 use crate::agent::digest_bytes;
 use crate::enum_map;

@@ -10,11 +10,11 @@
 
 use haltgate_audit::{KeyRing, Signer, Ticket};
 use haltgate_decision::{Digest, Reason};
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::validate::{ValidationError, reject, text_or_empty};
 use haltgate_state_machine::command::{Principal, Redeem};
 use haltgate_state_machine::reply::Redeemed;
 use haltgate_state_machine::row::Authorization;
-use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_protocol::validate::{ValidationError, reject, text_or_empty};
 
 use crate::request_fingerprint::Fingerprint;
 

@@ -4,11 +4,11 @@
 
 use haltgate_decision::breaker::settings_and_detectors::ErrorRate;
 use haltgate_decision::{Breakers, Loops};
-use haltgate_state_machine::{Setting, SettingSet};
 use haltgate_protocol::guard_config::{above_zero, texts, tools};
 use haltgate_protocol::money;
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::validate::ValidationError;
+use haltgate_state_machine::{Setting, SettingSet};
 
 use super::presence::require;
 

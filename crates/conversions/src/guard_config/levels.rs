@@ -2,12 +2,12 @@
 
 use haltgate_decision::tool_catalog::LEVEL_MAX;
 use haltgate_decision::{DurationNs, Pattern};
-use haltgate_state_machine::Guard;
-use haltgate_state_machine::guard::owners::forbidden_setting;
-use haltgate_state_machine::row::level::{Level, USER_PATTERNS_MAX, check_levels, is_user_pattern};
 use haltgate_protocol::guard_config::{above_zero, check_length, parse_list, patterns, texts};
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, max_items, reject};
+use haltgate_state_machine::Guard;
+use haltgate_state_machine::guard::owners::forbidden_setting;
+use haltgate_state_machine::row::level::{Level, USER_PATTERNS_MAX, check_levels, is_user_pattern};
 
 use super::limits::key;
 use super::setting::Setting;

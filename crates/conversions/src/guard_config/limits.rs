@@ -3,12 +3,12 @@
 
 use std::borrow::Cow;
 
-use haltgate_state_machine::guard::run_limits::forbidden_setting;
-use haltgate_state_machine::{Guard, Setting, SettingSet};
-use serde_json::Value;
 use haltgate_protocol::guard_config::presets;
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, reject};
+use haltgate_state_machine::guard::run_limits::forbidden_setting;
+use haltgate_state_machine::{Guard, Setting, SettingSet};
+use serde_json::Value;
 
 use super::{guard_config, with_presets};
 

@@ -3,11 +3,11 @@
 //! A guard's price tables give the cost of tools and of model tokens. In the `Setting` trait,
 //! `read` parses message fields and `write` produces them.
 
-use haltgate_state_machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
+use haltgate_protocol::guard_config::{check_length, parse_list, pattern, tool};
 use haltgate_protocol::money;
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::validate::ValidationError;
-use haltgate_protocol::guard_config::{check_length, parse_list, pattern, tool};
+use haltgate_state_machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
 
 use super::setting::Setting;
 

@@ -6,12 +6,14 @@
 //! arguments (`signals`), and the session and the tool catalog (`given`).
 
 use haltgate_decision::RuleId;
-use haltgate_decision::policy::{Effect, Expr, RULE_MESSAGE_MAX, RULES_MAX, Rule, RuleListError, check_rules};
+use haltgate_decision::policy::{
+    Effect, Expr, RULE_MESSAGE_MAX, RULES_MAX, Rule, RuleListError, check_rules,
+};
+use haltgate_protocol::guard_config::catalog::{given, given_message, parse_names};
 use haltgate_protocol::guard_config::{above_zero, non_empty, parse_list, patterns, texts, tools};
 use haltgate_protocol::money;
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, id, max_items, parse_enum, reject, visible_name};
-use haltgate_protocol::guard_config::catalog::{given, given_message, parse_names};
 
 use super::setting::Setting;
 

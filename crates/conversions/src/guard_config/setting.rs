@@ -4,18 +4,25 @@
 //! example, `Setting<u32> for Option<DurationNs>` converts a number of seconds. Each implementation
 //! defines the unit, and the meaning of a zero or absent value.
 
-use haltgate_decision::{Keyword, RuleSet, AgentId, DurationNs, GuardId, HitlRule, NanoUsd, Pattern, PerBillion, Rule, ToolPattern, hex, unhex};
 use haltgate_decision::breaker::session_limits::Rate;
-use haltgate_state_machine::Window;
 use haltgate_decision::identity::AgentPattern;
-use haltgate_state_machine::row::guard::{POLICY_KEYS_MAX, PROJECT_DIRECTORY};
-use haltgate_protocol::guard_config::{above_zero, check_length, non_empty, parse_list, patterns, texts, tools};
-use haltgate_protocol::money;
-use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_protocol::validate::{DIRECTORY_BYTES_MAX, ValidationError, bounded, id, max_items, optional, parse_enum, reject};
 use haltgate_decision::tool_catalog::{Catalog, DecisionType};
 use haltgate_decision::value::normalized_path::can_be_workspace;
+use haltgate_decision::{
+    AgentId, DurationNs, GuardId, HitlRule, Keyword, NanoUsd, Pattern, PerBillion, Rule, RuleSet,
+    ToolPattern, hex, unhex,
+};
 use haltgate_protocol::guard_config::catalog::{parse_catalog, parse_names, tool_fact_message};
+use haltgate_protocol::guard_config::{
+    above_zero, check_length, non_empty, parse_list, patterns, texts, tools,
+};
+use haltgate_protocol::money;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::validate::{
+    DIRECTORY_BYTES_MAX, ValidationError, bounded, id, max_items, optional, parse_enum, reject,
+};
+use haltgate_state_machine::Window;
+use haltgate_state_machine::row::guard::{POLICY_KEYS_MAX, PROJECT_DIRECTORY};
 
 /// A guard setting that a message represents as `Wire`, which is either one field or a tuple of
 /// related fields.

@@ -4,11 +4,11 @@
 //! checked when it is stored, and again when it is read, because an upgrade can change a preset and
 //! because signatures do not cover it.
 
-use haltgate_state_machine::Guard;
-use haltgate_state_machine::row::guard::GUARD_BYTES_MAX;
 use haltgate_protocol::guard_config::file;
 use haltgate_protocol::proto::shackle::v1::GuardConfig;
 use haltgate_protocol::validate::{ValidationError, reject};
+use haltgate_state_machine::Guard;
+use haltgate_state_machine::row::guard::GUARD_BYTES_MAX;
 
 /// Adds `text` as the source of `guard`, which `config` resolves to. If the text is empty or cannot
 /// be kept, this behaves like [`with_config`].

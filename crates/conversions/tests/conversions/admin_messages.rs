@@ -4,17 +4,17 @@
 //! A request's fingerprint (`payload`) is the hash that a retry must match.
 
 use haltgate_audit::{Entry, Kind, Seal, Signer, link, seal};
+use haltgate_conversions::admin;
 use haltgate_decision::{DenyReason, NanoUsd, OrganizationId, Timestamp, Verdict};
+use haltgate_protocol::admin::budget::{parse_filter, settings_with_amount};
+use haltgate_protocol::audit as wire_audit;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::proto::haltgate::audit::v1 as chain;
+use haltgate_protocol::proto::shackle::v1 as shackle;
 use haltgate_state_machine::Scope;
 use haltgate_state_machine::command::{Principal, SessionAction};
 use haltgate_state_machine::query::ScopeCursor;
 use haltgate_state_machine::row::{Halt, HaltChange, HaltMode, SessionStatus};
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::proto::haltgate::audit::v1 as chain;
-use haltgate_protocol::proto::shackle::v1 as shackle;
-use haltgate_conversions::admin;
-use haltgate_protocol::audit as wire_audit;
-use haltgate_protocol::admin::budget::{parse_filter, settings_with_amount};
 
 fn root() -> Principal {
     Principal {

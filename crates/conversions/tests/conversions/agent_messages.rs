@@ -5,15 +5,15 @@
 
 use std::collections::HashMap;
 
+use haltgate_conversions::{agent, guard_config};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_decision::{
     AgentId, Digest, HaltScope, NanoUsd, OrganizationId, Reason, SessionId, Timestamp, Verdict,
 };
-use haltgate_state_machine::command::{Params, Principal};
-use haltgate_decision::identity::AgentPattern;
-use haltgate_state_machine::reply::{CommitPosition, VerdictReply};
-use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::Code;
-use haltgate_conversions::{agent, guard_config};
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_state_machine::command::{Params, Principal};
+use haltgate_state_machine::reply::{CommitPosition, VerdictReply};
 
 /// Doubles that are invalid as a cost or a budget.
 const INVALID_AMOUNTS: [f64; 8] = [

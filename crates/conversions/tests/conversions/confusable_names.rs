@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_conversions::agent::pre_exec;
 use haltgate_decision::policy::{CallInput, Effect, Rule, evaluate};
 use haltgate_decision::{NanoUsd, RuleId, ToolPattern};
+use haltgate_protocol::proto::shackle::v1::PreExecRequest;
+use haltgate_state_machine::Guard;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::price::{Prices, ToolPrice};
-use haltgate_state_machine::Guard;
-use haltgate_conversions::agent::pre_exec;
-use haltgate_protocol::proto::shackle::v1::PreExecRequest;
 
 /// The tool names in the published agent sessions that are used to evaluate loop detection
 /// (docs/internals/loop-detection.md).

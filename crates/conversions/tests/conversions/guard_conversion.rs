@@ -1,19 +1,20 @@
 //! Tests that a guard converts without loss between its protobuf message, its TOML or JSON file and
 //! its domain type, and that invalid guards are rejected.
 
-use haltgate_decision::{RuleSet, AgentId, Breakers, DurationNs, GuardId, HitlRule, NanoUsd, Pattern, PerBillion, RuleId, ToolPattern};
+use haltgate_conversions::guard_config::{guard, guard_config};
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::breaker::settings_and_detectors::ErrorRate;
 use haltgate_decision::facts::Mode;
-use haltgate_decision::policy::{Effect, Expr, Rule};
 use haltgate_decision::identity::AgentPattern;
-use haltgate_state_machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
-use haltgate_state_machine::{
-    BudgetScope, Guard, LatchScope, PauseScope, TripPolicy, Unsettled, Window,
+use haltgate_decision::policy::{Effect, Expr, Rule};
+use haltgate_decision::{
+    AgentId, Breakers, DurationNs, GuardId, HitlRule, NanoUsd, Pattern, PerBillion, RuleId, RuleSet,
+    ToolPattern,
 };
 use haltgate_protocol::guard_config::file;
-use haltgate_conversions::guard_config::{guard, guard_config};
 use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_state_machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
+use haltgate_state_machine::{BudgetScope, Guard, LatchScope, PauseScope, TripPolicy, Unsettled, Window};
 
 /// A function that changes one field of a message.
 type Change<T> = fn(&mut T);
@@ -266,15 +267,23 @@ fn unknown_keys_are_rejected_in_every_table() {
         ("[[rules]]\nid = 'a'", "when tags"),
         ("[approvals]", "follow_approvals"),
         ("[usage]", "tool_overrides warn_ratio"),
-        ("[breakers]", "storm_calls cycle_longest unreported_streak_threshold"),
+        (
+            "[breakers]",
+            "storm_calls cycle_longest unreported_streak_threshold",
+        ),
     ];
     for (table, keys) in rows {
         for key in keys.split(' ') {
-            let error = file::parse(&format!("{table}\n{key} = 1")).unwrap_err().to_string();
+            let error = file::parse(&format!("{table}\n{key} = 1"))
+                .unwrap_err()
+                .to_string();
             assert!(error.contains("unknown") && error.contains(key), "{error}");
         }
     }
-    for json in [r#"{"tool_overrides": []}"#, r#"{"rules": [{"id": "a", "when": []}]}"#] {
+    for json in [
+        r#"{"tool_overrides": []}"#,
+        r#"{"rules": [{"id": "a", "when": []}]}"#,
+    ] {
         let error = serde_json::from_str::<proto::GuardConfig>(json).unwrap_err();
         assert!(error.to_string().contains("unknown field"), "{error}");
     }

@@ -1,12 +1,12 @@
 //! Tests the tables of a guard file, and the source that is stored with a guard.
 
-use haltgate_state_machine::row::guard::GUARD_BYTES_MAX;
-use haltgate_state_machine::{Guard, GuardScope};
-use haltgate_protocol::ValidationError;
 use haltgate_conversions::admin::{guard_bundle, stored_guard};
+use haltgate_conversions::guard_config::parse_and_validate;
+use haltgate_protocol::ValidationError;
 use haltgate_protocol::guard_config::file;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use haltgate_conversions::guard_config::parse_and_validate;
+use haltgate_state_machine::row::guard::GUARD_BYTES_MAX;
+use haltgate_state_machine::{Guard, GuardScope};
 
 const TEAM: &str = "extends = [\"team\"]\n";
 

@@ -7,10 +7,10 @@
 //!
 //! A guard's breakers are the detectors for loops and repeated failures.
 
-use haltgate_state_machine::{Guard, Setting, SettingSet};
 use haltgate_conversions::guard_config::{effective_config, guard, guard_config, keys};
 use haltgate_protocol::guard_config::file;
 use haltgate_protocol::proto::shackle::v1::GuardConfig;
+use haltgate_state_machine::{Guard, Setting, SettingSet};
 use serde_json::{Map, Value, json};
 
 /// How the values of a setting are combined if two guards apply to a session.

@@ -1,8 +1,8 @@
 //! Tests how a guard is combined with the presets that it extends.
 
+use haltgate_conversions::guard_config::{guard, guard_config, limits};
 use haltgate_decision::{Signal, Signals};
 use haltgate_protocol::guard_config::{file, presets};
-use haltgate_conversions::guard_config::{guard, guard_config, limits};
 use haltgate_protocol::proto::shackle::v1::{GuardConfig, Inspect, Rule, RuleEffect};
 
 fn parse(text: &str) -> GuardConfig {

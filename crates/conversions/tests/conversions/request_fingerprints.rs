@@ -8,11 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
 
+use haltgate_conversions::{agent, guard_config};
 use haltgate_decision::{CredentialId, Digest, OrganizationId, SessionId, Timestamp, ToolName};
-use haltgate_state_machine::command::{Principal, Request, SessionAction};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_conversions::{agent, guard_config};
+use haltgate_state_machine::command::{Principal, Request, SessionAction};
 use prost::Message;
 use prost_types::FileDescriptorSet;
 
@@ -755,7 +755,11 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         reason: text("test"),
         ..Default::default()
     };
-    let request = |message: &_| haltgate_conversions::admin::engage(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_conversions::admin::engage(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "HaltsEngageRequest",
@@ -782,7 +786,11 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         incident_id: String::new(),
         owner: String::new(),
     };
-    let request = |message: &_| haltgate_conversions::admin::release(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_conversions::admin::release(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "HaltsReleaseRequest",
@@ -806,7 +814,11 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         reason: text("test"),
         two_person: false,
     };
-    let revoke = |message: &_| haltgate_conversions::admin::revoke(message, caller()).unwrap().request;
+    let revoke = |message: &_| {
+        haltgate_conversions::admin::revoke(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "IdentitiesRevokeRequest",
@@ -917,7 +929,8 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         &[
             ("scope", Changed, |message| message.scope = text("default")),
             ("source", Unchanged, |message| {
-                message.source = haltgate_protocol::guard_config::file::format(message.config.as_ref().unwrap()).unwrap()
+                message.source =
+                    haltgate_protocol::guard_config::file::format(message.config.as_ref().unwrap()).unwrap()
             }),
             // A signed request is handled as a bundle, whose fingerprint is checked below.
             ("signature", Unchanged, |message| message.signature = vec![1; 64]),

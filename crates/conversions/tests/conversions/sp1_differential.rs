@@ -20,16 +20,19 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use haltgate_conformance::with_facts;
+use haltgate_decision::identity::AgentPattern;
 use haltgate_decision::params::json::Value;
 use haltgate_decision::{
     AgentId, ApprovalId, BudgetFacts, Decision, Digest, Facts, HitlRule, HumanDecision, NanoUsd,
     OrganizationId, Reason, SessionId, Terminal, Timestamp, ToolName, Transition, decide,
 };
 use haltgate_state_machine::command::{Init, Params, PreExec, Principal, Successor};
-use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::reply::{CommitPosition, Reply, VerdictReply};
-use haltgate_state_machine::row::{Approval, ApprovalStatus, Balance, BalanceId, Call, CallHistories, Key, LastCall, Nonces, PendingCall, Phase, Row, Session, Trip};
-use haltgate_state_machine::{Batch, Command, Guard, GuardScope, Position, VERSION, apply, Change, Overlay};
+use haltgate_state_machine::row::{
+    Approval, ApprovalStatus, Balance, BalanceId, Call, CallHistories, Key, LastCall, Nonces, PendingCall,
+    Phase, Row, Session, Trip,
+};
+use haltgate_state_machine::{Batch, Change, Command, Guard, GuardScope, Overlay, Position, VERSION, apply};
 
 type Rows = BTreeMap<Key, Row>;
 
@@ -43,7 +46,9 @@ const CALL_NUMBER: u64 = 2;
 
 /// The guard of the preset `sp1`, to which each case adds its own settings.
 static SP1: LazyLock<Guard> = LazyLock::new(|| {
-    let config = haltgate_protocol::guard_config::file::parse(include_str!("../../../protocol/presets/sp1.toml")).unwrap();
+    let config =
+        haltgate_protocol::guard_config::file::parse(include_str!("../../../protocol/presets/sp1.toml"))
+            .unwrap();
     haltgate_conversions::guard_config::guard(&config).unwrap()
 });
 

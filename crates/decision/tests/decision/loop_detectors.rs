@@ -177,7 +177,12 @@ fn productive_sessions_continue_and_loops_are_stopped() {
     let rows: [Scenario; 5] = [
         ("a poller, not declared", Breakers::off(), poll, Some(4)),
         ("a poller", Breakers::default(), poll, None),
-        ("a poller, declared", polling(Breakers::default(), "stat*"), poll, None),
+        (
+            "a poller, declared",
+            polling(Breakers::default(), "stat*"),
+            poll,
+            None,
+        ),
         (
             "a poller whose job makes no progress",
             result_aware(Breakers::off()),
@@ -243,7 +248,9 @@ fn error_rate(outcomes: u32, percent: u8) -> Breakers {
 }
 
 fn parse_outcomes(text: &str) -> Outcomes {
-    text.chars().fold(Outcomes::default(), |outcomes, suffix| outcomes.with(suffix == '~'))
+    text.chars().fold(Outcomes::default(), |outcomes, suffix| {
+        outcomes.with(suffix == '~')
+    })
 }
 
 #[test]

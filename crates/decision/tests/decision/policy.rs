@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 
 use haltgate_decision::params::json::Value;
-use haltgate_decision::policy::{CallInput, Decimal, Effect, Expr, Matched, Rule, RuleListError, check_rules, evaluate};
+use haltgate_decision::policy::{
+    CallInput, Decimal, Effect, Expr, Matched, Rule, RuleListError, check_rules, evaluate,
+};
 use haltgate_decision::value::id::{RuleId, ToolName};
 use haltgate_decision::value::money::NanoUsd;
 use haltgate_decision::value::wildcard_pattern::ToolPattern;
@@ -172,7 +174,11 @@ fn false_condition_hides_errors_in_the_others() {
         (&["args.amount > 100"], "{}", "error"),
         (&["args.amount > 100", "has(args.amount)"], "{}", ""),
         (&guarded, r#"{"amount":"101"}"#, "error"),
-        (&["args.to == 'x'", "args.amount > 100"], r#"{"to":"y","amount":[]}"#, ""),
+        (
+            &["args.to == 'x'", "args.amount > 100"],
+            r#"{"to":"y","amount":[]}"#,
+            "",
+        ),
     ];
     for (conditions, params, expected) in rows {
         assert_eq!(
@@ -201,7 +207,12 @@ fn effects_of_all_rules_are_combined() {
         (vec![deny("a", &[]), deny("b", &[])], "a", None, None),
         (vec![deny("a", &[]), trips("b"), trips("c")], "b!", None, None),
         (vec![trips("a"), deny("b", &["args.x > 1"])], "a!", None, None),
-        (vec![deny("a", &["args.x > 1"]), deny("b", &[])], "error", None, None),
+        (
+            vec![deny("a", &["args.x > 1"]), deny("b", &[])],
+            "error",
+            None,
+            None,
+        ),
         (vec![deny("a", &["args.x > 1"]), trips("b")], "b!", None, None),
         (
             vec![require_approval("a"), deny("b", &[]), cost("c", 1)],
@@ -260,11 +271,7 @@ fn tags_are_tested_without_arguments() {
         (vec![prod_or_none], vec![("env", "dev")], false),
         (vec![prod_or_none], vec![("ENV", "dev")], true),
         (vec![prod_or_none], vec![("env", "")], false),
-        (
-            vec![prod, "has(tags.team)"],
-            vec![("env", "prod")],
-            false,
-        ),
+        (vec![prod, "has(tags.team)"], vec![("env", "prod")], false),
         (
             vec![prod, "has(tags.team)"],
             vec![("env", "prod"), ("team", "")],
@@ -365,10 +372,7 @@ fn cbor_encoding_is_stable() {
     full.tools = vec![ToolPattern::parse("p*").unwrap()];
     let bytes = minicbor::to_vec(&full).unwrap();
     assert_eq!(minicbor::decode::<Rule>(&bytes).unwrap(), full);
-    assert_eq!(
-        hex(&bytes),
-        "8361728162702a820081f5"
-    );
+    assert_eq!(hex(&bytes), "8361728162702a820081f5");
     let matched = Matched {
         params_needed: true,
         ..evaluate_rules(

@@ -41,7 +41,8 @@ struct Scenario {
 
 impl Scenario {
     fn new(vector: &Value) -> Self {
-        let preset = haltgate_protocol::guard_config::file::parse(include_str!("../../../protocol/presets/sp1.toml"));
+        let preset =
+            haltgate_protocol::guard_config::file::parse(include_str!("../../../protocol/presets/sp1.toml"));
         let mut guard = serde_json::to_value(preset.unwrap()).unwrap();
         guard
             .as_object_mut()

@@ -8,10 +8,10 @@ use axum::extract::{FromRequest, Request};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use haltgate_decision::params::PARAMS_BYTES_MAX;
 use haltgate_protocol::{Code, RpcError, ValidationError};
 use serde::de::{self, DeserializeOwned, Deserializer as _, Visitor};
 use serde_json::value::RawValue;
-use haltgate_decision::params::PARAMS_BYTES_MAX;
 
 use crate::extract::duplicate_keys;
 use crate::problem_details::Problem;

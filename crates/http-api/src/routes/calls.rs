@@ -15,13 +15,13 @@ use axum::Json;
 use axum::extract::Path;
 use haltgate_decision::denial_text::{ALTERNATIVE_LABEL, omit_repeated_name};
 use haltgate_guarded_call::{Attempt, Step};
+use haltgate_protocol::agent::marked_params;
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::{Code, RpcError, ValidationError};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout_at};
 use utoipa::ToSchema;
-use haltgate_protocol::agent::marked_params;
 
 use crate::extract::json::Body;
 use crate::extract::{Query, Wait};

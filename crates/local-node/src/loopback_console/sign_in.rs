@@ -23,8 +23,8 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use haltgate_console::{AuthenticatedUser, SIGN_IN_PATH};
-use haltgate_server::ConsoleToken;
 use haltgate_protocol::{Code, RpcError};
+use haltgate_server::ConsoleToken;
 
 /// The start of both host names. The URL inspector reports every host under `.localhost` that starts
 /// with it, so that the presets deny a guarded agent's requests on any port.

@@ -23,7 +23,10 @@ pub struct ServerCommand {
 
 impl ServerCommand {
     /// Starts the server, and returns its input and output. Its standard error goes to `log`.
-    pub(super) fn start(&self, log: Stdio) -> io::Result<(ServerProcess, mpsc::Sender<String>, mpsc::Receiver<Line>)> {
+    pub(super) fn start(
+        &self,
+        log: Stdio,
+    ) -> io::Result<(ServerProcess, mpsc::Sender<String>, mpsc::Receiver<Line>)> {
         let (process, input, output) = ServerProcess::spawn(&self.words, |command| {
             command.env_clear().envs(self.variables.clone());
             command.current_dir(&self.dir).stderr(log);

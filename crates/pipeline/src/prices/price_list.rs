@@ -3,12 +3,12 @@
 //! Each price is measured by pricing sample usage in the same way as a report, so that the
 //! description cannot differ from what is charged.
 
-use haltgate_decision::NanoUsd;
-use haltgate_state_machine::row::price::{Prices, Quote, Tokens};
-use haltgate_state_machine::{GuardPath, PriceSource};
 use haltgate_conversions::agent::report::PriceDetails;
+use haltgate_decision::NanoUsd;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1::ModelCall;
+use haltgate_state_machine::row::price::{Prices, Quote, Tokens};
+use haltgate_state_machine::{GuardPath, PriceSource};
 
 use super::PriceTable;
 

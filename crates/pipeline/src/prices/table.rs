@@ -7,11 +7,11 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use genai_prices::Calculator;
-use haltgate_decision::{Digest, DurationNs, Timestamp, hex};
-use haltgate_state_machine::row::price::PriceFile;
 use haltgate_conversions::admin::PRICE_FILE_BYTES_MAX;
+use haltgate_decision::{Digest, DurationNs, Timestamp, hex};
 use haltgate_protocol::agent::nanoseconds;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_state_machine::row::price::PriceFile;
 
 /// The address of the newest table.
 pub const DOWNLOAD_URL: &str = genai_prices::REMOTE_DATA_URL;

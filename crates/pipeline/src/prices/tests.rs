@@ -3,11 +3,11 @@
 
 use std::time::{Duration, SystemTime};
 
+use haltgate_conversions::agent::report::PriceDetails;
 use haltgate_decision::Timestamp;
+use haltgate_protocol::proto::shackle::v1::{CacheWrite, ModelCall};
 use haltgate_state_machine::budget::canonical_model;
 use haltgate_state_machine::row::price::{PriceFile, Quote, Tokens};
-use haltgate_conversions::agent::report::PriceDetails;
-use haltgate_protocol::proto::shackle::v1::{CacheWrite, ModelCall};
 
 use super::{PriceTable, PriceTableError};
 

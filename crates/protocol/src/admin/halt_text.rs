@@ -6,7 +6,6 @@
 //! A halt applies to a scope, such as an organization, and has one of three modes. From strongest
 //! to weakest, they are `halt`, `pause` and `drain`.
 
-
 use crate::proto::haltgate::admin::v1::{HaltMode, HaltsReleaseResponse, NodeHaltEpoch};
 
 /// Explains what a halt or pause of a single session or run does not cover.

@@ -8,12 +8,15 @@
 //! can have, such as `write` or `spend`.
 
 use haltgate_decision::policy::{LabelTest, Prerequisite, StateCondition};
-use haltgate_decision::tool_catalog::{ALLOWLIST_MAX, Access, BlastRadius, CATALOG_ENTRIES_MAX, Catalog, Dialect, Inspect, Kind, LEVEL_MAX, Sink, ToolFact};
+use haltgate_decision::tool_catalog::{
+    ALLOWLIST_MAX, Access, BlastRadius, CATALOG_ENTRIES_MAX, Catalog, Dialect, Inspect, Kind, LEVEL_MAX,
+    Sink, ToolFact,
+};
 use haltgate_decision::{DurationNs, Keyword, Pattern};
 
+use super::{above_zero, check_length, non_empty, parse_list, pattern, texts, tool};
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, id, max_items, optional, reject, text_or_empty};
-use super::{above_zero, check_length, non_empty, parse_list, pattern, texts, tool};
 
 /// The maximum number of keys in the path of an argument.
 const PATH_MAX: usize = 8;
@@ -24,7 +27,10 @@ const TEXT_MAX: usize = 256;
 const ALTERNATIVES_MAX: usize = 8;
 
 /// Parses a tool catalog. Returns `None` if it has no entries.
-pub fn parse_catalog(field: &'static str, rows: &[proto::ToolFact]) -> Result<Option<Catalog>, ValidationError> {
+pub fn parse_catalog(
+    field: &'static str,
+    rows: &[proto::ToolFact],
+) -> Result<Option<Catalog>, ValidationError> {
     max_items(field, rows.len(), CATALOG_ENTRIES_MAX)?;
     Ok(non_empty(parse_list(field, rows, parse_tool_fact)?).map(|rows| Catalog(rows.into())))
 }

@@ -209,10 +209,8 @@ fn overlay(mut lower: GuardConfig, mut upper: GuardConfig) -> GuardConfig {
 /// Returns the rule that replaces `old`. A rule without conditions would match every call, so it
 /// keeps the conditions of `old` and replaces only the other fields, such as the effect.
 fn replace_rule(old: &Rule, new: Rule) -> Rule {
-    let has_conditions = !(new.tools.is_empty()
-        && new.signals.is_empty()
-        && new.expr.is_empty()
-        && new.given.is_none());
+    let has_conditions =
+        !(new.tools.is_empty() && new.signals.is_empty() && new.expr.is_empty() && new.given.is_none());
     if has_conditions {
         return new;
     }

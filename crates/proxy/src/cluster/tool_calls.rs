@@ -115,11 +115,7 @@ impl ToolCalls<'_> {
     ///
     /// # Errors
     /// Fails if the whole response must be cut.
-    pub async fn check(
-        &self,
-        call: &ToolCall,
-        interrupts: &mut Interrupts,
-    ) -> Result<Checked, Failure> {
+    pub async fn check(&self, call: &ToolCall, interrupts: &mut Interrupts) -> Result<Checked, Failure> {
         let id = call.id.as_deref().filter(|id| !id.is_empty());
         let key = call_key(&self.scope(), id, &call.name);
         let derived_id = id

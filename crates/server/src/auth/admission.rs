@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use haltgate_cluster::Node;
-use haltgate_limits::{Permit, QuotaPool};
+use haltgate_conversions::session_not_found;
 use haltgate_decision::SessionId;
-use haltgate_state_machine::command::Principal;
-use haltgate_state_machine::row::{Credential, Session, TokenAccess};
+use haltgate_decision::identity::Identity;
+use haltgate_limits::{Permit, QuotaPool};
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError};
-use haltgate_conversions::session_not_found;
-use haltgate_decision::identity::Identity;
+use haltgate_state_machine::command::Principal;
+use haltgate_state_machine::row::{Credential, Session, TokenAccess};
 
 use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::rbac::{Target, acting_identity, describe_allowed, permits};

@@ -7,11 +7,11 @@
 
 use haltgate_cluster::Priority;
 use haltgate_decision::OrganizationId;
+use haltgate_decision::identity::{Identity, Role};
+use haltgate_protocol::rpc::Rpc;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::BudgetTarget;
 use haltgate_state_machine::{GuardScope, Scope};
-use haltgate_protocol::rpc::Rpc;
-use haltgate_decision::identity::{Identity, Role};
 
 /// The resource that a request acts on, as far as the message reveals it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

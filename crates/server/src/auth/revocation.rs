@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use haltgate_state_machine::command::Principal;
 use haltgate_cluster::{Clock as _, Node, SystemClock};
 use haltgate_decision::CredentialId;
+use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::issuer::IssuerState;
 use haltgate_state_machine::row::{Credential, Read as _, RevokedCredential};

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::Either;
-use haltgate_limits::{Permit, QuotaKey, QuotaPool};
+use haltgate_decision::identity::Identity;
 use haltgate_http_api::Rpcs;
+use haltgate_limits::{Permit, QuotaKey, QuotaPool};
 use haltgate_protocol::error::{METADATA_KEY, code_from_grpc};
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError};
@@ -21,7 +22,6 @@ use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic::{Code as Grpc, Status};
 use tower::{Service as _, service_fn};
-use haltgate_decision::identity::Identity;
 
 use crate::grpc::timeout::grpc_timeout;
 use crate::identity::caller::Caller;

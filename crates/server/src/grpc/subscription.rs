@@ -9,9 +9,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use haltgate_decision::{OrganizationId, SessionId};
+use haltgate_protocol::RpcError;
 use haltgate_state_machine::row::{Approval, Session};
 use haltgate_state_machine::{Event, query};
-use haltgate_protocol::RpcError;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;

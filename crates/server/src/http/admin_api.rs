@@ -16,12 +16,12 @@ use axum::http::{HeaderMap, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::any;
-use haltgate_limits::{QuotaKey, QuotaPool};
+use haltgate_decision::identity::Identity;
 use haltgate_http_api::{Problem, RpcClient};
-use haltgate_state_machine::row::{Credential, Read as _, RevokedCredential, TokenAccess};
+use haltgate_limits::{QuotaKey, QuotaPool};
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError, ValidationError};
-use haltgate_decision::identity::Identity;
+use haltgate_state_machine::row::{Credential, Read as _, RevokedCredential, TokenAccess};
 
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::bearer_credential::ServiceToken;

@@ -16,12 +16,12 @@ use axum::response::Response;
 use haltgate_cluster::Priority;
 use haltgate_console::{AuthenticatedUser, Login};
 use haltgate_decision::Timestamp;
+use haltgate_decision::identity::Identity;
 use haltgate_http_api::RpcClient;
-use haltgate_state_machine::command::{Command, TouchConsoleSession};
-use haltgate_state_machine::row::{CONSOLE_IDLE_TIMEOUT, CONSOLE_TOUCH_INTERVAL, Credential};
 use haltgate_protocol::RpcError;
 use haltgate_protocol::rpc::Rpc;
-use haltgate_decision::identity::Identity;
+use haltgate_state_machine::command::{Command, TouchConsoleSession};
+use haltgate_state_machine::row::{CONSOLE_IDLE_TIMEOUT, CONSOLE_TOUCH_INTERVAL, Credential};
 
 use crate::auth::rbac::{Target, acting_identity, permits};
 use crate::http::oidc;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
+use haltgate_protocol::RpcError;
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::row::user::User;
-use haltgate_protocol::RpcError;
 
 use crate::auth::revocation::CredentialError;
 use crate::http::state::{HttpState, NO_CALLER};

@@ -20,17 +20,16 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Version};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
-use haltgate_limits::QuotaKey;
+use haltgate_decision::identity::Identity;
 use haltgate_http_api::{Problem, RpcClient, Rpcs};
-use haltgate_state_machine::command::Principal;
-use haltgate_state_machine::row::RevokedCredential;
+use haltgate_limits::QuotaKey;
 use haltgate_protocol::agent::proxy::is_jwt;
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError};
+use haltgate_state_machine::command::Principal;
+use haltgate_state_machine::row::RevokedCredential;
 use tower::ServiceExt as _;
-use haltgate_decision::identity::Identity;
 
-use crate::identity;
 use crate::auth::revocation::CredentialError;
 use crate::config::ConfigError;
 use crate::http::admin_api;
@@ -39,6 +38,7 @@ use crate::http::oauth;
 use crate::http::slack_buttons;
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::http::websocket;
+use crate::identity;
 use crate::identity::bearer_credential::{ApiKey, LOGIN_PREFIX, TOKEN_PREFIX};
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::net::connection;
@@ -61,8 +61,8 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
     let slack_routes = slack_buttons::routes(&http, rpc_client.clone());
     let admin_routes = admin_api::routes(&http, &rpc_client);
     let websocket_routes = websocket::routes(&http, rpc_client.clone());
-    let api_routes = haltgate_http_api::router(rpc_client)
-        .layer(from_fn_with_state(Arc::clone(&http), authenticate));
+    let api_routes =
+        haltgate_http_api::router(rpc_client).layer(from_fn_with_state(Arc::clone(&http), authenticate));
     let all = api_routes
         .merge(admin_routes)
         .merge(websocket_routes)

@@ -6,18 +6,18 @@
 use std::time::Duration;
 
 use haltgate_cluster::Priority;
-use haltgate_limits::{Permit, QuotaKey};
+use haltgate_conversions::refusal_error;
+use haltgate_decision::identity::Identity;
 use haltgate_decision::{CredentialId, Digest};
+use haltgate_limits::{Permit, QuotaKey};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::rpc::Rpc;
 use haltgate_state_machine::command::{Principal, SignIn, SuspendUser};
 use haltgate_state_machine::reply::Issued;
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::row::user::{Subject, User, role_identity};
 use haltgate_state_machine::{Command, Reply};
-use haltgate_protocol::RpcError;
-use haltgate_protocol::rpc::Rpc;
 use tokio::time::timeout;
-use haltgate_conversions::refusal_error;
-use haltgate_decision::identity::Identity;
 
 use crate::auth::rbac::{Target, permits};
 use crate::http::state::HttpState;

@@ -14,12 +14,12 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
+use haltgate_decision::identity::Identity;
 use haltgate_http_api::{CallerClient, Problem, RpcClient};
 use haltgate_notify::{ButtonAction, Channel, ChannelConfig, Transport};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::ApprovalDecision::{Approve, Reject};
 use haltgate_protocol::{Code, RpcError};
-use haltgate_decision::identity::Identity;
 
 use crate::config::ConfigError;
 use crate::http::state::{HttpState, NO_CALLER};

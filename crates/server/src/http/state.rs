@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::Request;
-use haltgate_limits::{QuotaKey, QuotaPool};
 use haltgate_decision::{CredentialId, Digest};
+use haltgate_limits::{QuotaKey, QuotaPool};
+use haltgate_protocol::RpcError;
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::Credential;
-use haltgate_protocol::RpcError;
 use tokio::runtime::Handle;
 use tonic::body::Body;
 

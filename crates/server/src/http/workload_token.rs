@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use haltgate_decision::Digest;
-use haltgate_protocol::{Code, RpcError};
 use haltgate_decision::identity::Identity;
+use haltgate_protocol::{Code, RpcError};
 
 use crate::http::state::HttpState;
 use crate::identity::caller::{Caller, WorkloadToken};

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use haltgate_cluster::{Clock as _, SystemClock};
-use haltgate_limits::QuotaKey;
+use haltgate_decision::identity::{Identity, IdentityError, Role};
 use haltgate_decision::{Attribution, CredentialId, DurationNs, Timestamp};
+use haltgate_limits::QuotaKey;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::Credential;
 use rustls_pki_types::CertificateDer;
-use haltgate_decision::identity::{Identity, IdentityError, Role};
 
 use crate::identity::quota_key;
 

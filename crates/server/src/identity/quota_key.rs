@@ -1,7 +1,7 @@
 //! Maps a caller to the key under which its resource usage is counted.
 
-use haltgate_limits::QuotaKey;
 use haltgate_decision::identity::Identity;
+use haltgate_limits::QuotaKey;
 
 /// Returns the key of an authenticated caller, which counts against both its identity and its
 /// organization.

@@ -1,13 +1,13 @@
 //! Derives the keys by which a certificate can be revoked, and validates a revocation, both for a
 //! running cluster and for a restore.
 
-use haltgate_decision::{Digest, hex};
-use haltgate_state_machine::command::{Principal, SetRevocation};
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::ValidationError;
 use haltgate_conversions::admin;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 use haltgate_decision::identity::parse_uri;
+use haltgate_decision::{Digest, hex};
+use haltgate_protocol::ValidationError;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_state_machine::command::{Principal, SetRevocation};
+use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 /// Returns the two identifiers, other than its identity, by which a certificate can be revoked: its
 /// serial number and the digest of its public key. The list is empty if the certificate is

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use haltgate_decision::identity::{Identity, organization_id};
 use haltgate_decision::{AgentId, AttributeValue, Attribution, Digest, IdError, OrganizationId};
 use haltgate_state_machine::row::issuer::{DEFAULT_USER, Issuer, RoleRule, render};
 use serde_json::Value;
-use haltgate_decision::identity::{Identity, organization_id};
 
 use crate::issuers::jwt::{Claims, as_list};
 

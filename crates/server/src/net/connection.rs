@@ -93,8 +93,7 @@ pub fn admit(request: &mut Extensions, caller: &Caller, is_essential: bool) -> R
 
 /// Returns whether an RPC is served even if its caller has too many connections.
 pub fn is_essential(rpc: Rpc) -> bool {
-    rpc.is_stop()
-        || rpc == Rpc::PostExec
+    rpc.is_stop() || rpc == Rpc::PostExec
 }
 
 /// The state that a connection shares with its requests, as an extension.

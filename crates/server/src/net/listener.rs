@@ -7,24 +7,24 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use haltgate_state_machine::command::Principal;
-use haltgate_limits::QuotaKey;
 use futures::FutureExt as _;
+use haltgate_decision::identity::{Identity, IdentityError};
+use haltgate_limits::QuotaKey;
+use haltgate_state_machine::command::Principal;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
-use haltgate_decision::identity::{Identity, IdentityError};
 
-use crate::identity;
 use crate::auth::admission::Admission;
 use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::revocation::RevocationChecker;
-use crate::identity::revocation_key::revocation_keys;
+use crate::identity;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::quota_key;
+use crate::identity::revocation_key::revocation_keys;
 use crate::limits::connections::{ConnectionSlot, ConnectionTable};
 use crate::limits::handshake_pacer::{FleetLabel, HandshakePacer, Turn};
 use crate::limits::token_bucket::BoundedSet;
@@ -204,11 +204,10 @@ impl Acceptor {
         if let Some(leaf) = revoked
             && let Ok(identity) = identity::from_certificate(self.revocation.tls.trust_domain(), &leaf)
         {
-            let key = revocation_keys(&leaf)
-                .into_iter()
-                .next();
+            let key = revocation_keys(&leaf).into_iter().next();
             let credential = format!("{}, which is listed in a CRL", key.unwrap_or_default());
-            self.failures.record_revoked(Principal::from(&identity), &credential);
+            self.failures
+                .record_revoked(Principal::from(&identity), &credential);
         }
         let (stream, caller, label) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
             tracing::debug!(%error, peer = %from, "TLS handshake failed");

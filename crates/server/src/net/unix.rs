@@ -6,10 +6,10 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use haltgate_decision::identity::IdentityError;
 use haltgate_limits::QuotaKey;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
-use haltgate_decision::identity::IdentityError;
 
 use crate::auth::admission::Admission;
 use crate::identity::caller::{Caller, PresentedCredential};

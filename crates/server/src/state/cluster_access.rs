@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use haltgate_cluster::{MemberError, Node, Unavailable};
 use haltgate_decision::Timestamp;
+use haltgate_protocol::{Code, Leader, RpcError};
 use haltgate_state_machine::row::Fault;
 use haltgate_store::StateView;
-use haltgate_protocol::{Code, Leader, RpcError};
 use tonic::Status;
 
 use crate::auth::admission::RequestContext;

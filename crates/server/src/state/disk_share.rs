@@ -10,10 +10,10 @@
 
 use haltgate_cluster::{Clock as _, SystemClock};
 use haltgate_decision::{OrganizationId, Timestamp};
-use haltgate_state_machine::Command;
-use haltgate_state_machine::row::{AuditUsage, Read as _};
 use haltgate_protocol::RpcError;
 use haltgate_protocol::rpc::Rpc;
+use haltgate_state_machine::Command;
+use haltgate_state_machine::row::{AuditUsage, Read as _};
 
 use crate::limits::token_bucket::BoundedSet;
 use crate::state::cluster_access::{ClusterAccess, storage_error};

@@ -9,8 +9,7 @@ use haltgate_state_machine::command::{
     ChangeBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport, EndConsole,
     EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
     PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn, ResetLatch, RetireKey,
-    RevealSecrets, RevokeCredential, RevokeToken, SetIssuer, SetPriceTable, SetRevocation,
-    ViewArguments,
+    RevealSecrets, RevokeCredential, RevokeToken, SetIssuer, SetPriceTable, SetRevocation, ViewArguments,
 };
 use haltgate_state_machine::command::{IssuePersonalKey, SignOut};
 

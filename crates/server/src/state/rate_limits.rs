@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use haltgate_limits::{Permit, QuotaKey, QuotaPool};
 use haltgate_decision::{Keyword, OrganizationId, SessionId};
+use haltgate_limits::{Permit, QuotaKey, QuotaPool};
 use haltgate_protocol::RpcError;
 
 use crate::auth::admission::RequestContext;

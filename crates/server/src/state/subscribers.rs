@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use haltgate_cluster::{Entropy as _, SystemEntropy};
-use haltgate_limits::Permit;
 use haltgate_decision::{AgentId, ApprovalId, OrganizationId, SessionId};
+use haltgate_limits::Permit;
 use haltgate_state_machine::row::Session;
 use haltgate_state_machine::{Event, Scope};
 use parking_lot::Mutex;
@@ -301,8 +301,8 @@ mod tests {
     use haltgate_state_machine::row::Session;
 
     use super::{APPROVALS_MAX, Inbox, Subscribers, Topic};
-    use haltgate_decision::identity::Identity;
     use crate::identity::caller::{Caller, PresentedCredential};
+    use haltgate_decision::identity::Identity;
 
     fn open() -> (Arc<Subscribers>, Arc<Inbox>, Session) {
         let (organization, agent) = (

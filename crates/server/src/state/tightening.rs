@@ -7,6 +7,9 @@
 //! Exempting every change to a guard or a budget would leave the users' share with nothing to
 //! limit.
 
+use haltgate_conversions::admin::effective_guard::preview_response;
+use haltgate_conversions::refusal_error;
+use haltgate_protocol::RpcError;
 use haltgate_state_machine::command::{
     ApprovalDecision, BudgetAction, ChangeBudget, HaltMode, Principal, PutGuard, Request,
 };
@@ -15,9 +18,6 @@ use haltgate_state_machine::row::{
     Budget, BudgetTarget, Fault, IdempotencyRecord, Read as _, Requester, Rows,
 };
 use haltgate_state_machine::{Command, query};
-use haltgate_protocol::RpcError;
-use haltgate_conversions::admin::effective_guard::preview_response;
-use haltgate_conversions::refusal_error;
 
 use crate::auth::admission::RequestContext;
 use crate::state::cluster_access::ClusterAccess;
@@ -53,7 +53,8 @@ async fn tightens_guards(
 ) -> Result<bool, RpcError> {
     let preview = cluster
         .read(ctx, |view| query::preview_guards(view, puts))
-        .await?.map_err(refusal_error)?;
+        .await?
+        .map_err(refusal_error)?;
     // Comparing hundreds of guard paths takes too long for a thread that serves other requests.
     let response = tokio::task::spawn_blocking(move || preview_response(&preview, 0));
     let changes = response.await.map_err(RpcError::internal)?.changes;

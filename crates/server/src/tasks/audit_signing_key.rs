@@ -7,9 +7,9 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use haltgate_archive::key_file::{KeyError, load_or_create};
 use haltgate_audit::{KeyRing, Signer};
 use haltgate_cluster::Node;
-use haltgate_archive::key_file::{KeyError, load_or_create};
 
 /// How often the node checks whether its key has been retired. It cannot sign until the key is
 /// replaced.

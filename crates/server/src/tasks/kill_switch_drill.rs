@@ -12,18 +12,18 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use haltgate_conversions::agent::RuleInput;
 use haltgate_decision::identity::PROBE_ORGANIZATION;
 use haltgate_decision::params::json::Value;
 use haltgate_decision::{
     AgentId, Digest, NanoUsd, OrganizationId, Reason, RequestId, SessionId, ToolName, Verdict, hex,
 };
 use haltgate_pipeline::evaluate::{apply_speculatively, evaluate_call, expect_verdict, new_session};
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::{Code, RpcError};
 use haltgate_state_machine::command::{EndSession, Engage, PreExec, Principal, Register, Release};
 use haltgate_state_machine::row::{CALL_WINDOW, Fault, HaltMode, Read as _, Rows};
 use haltgate_state_machine::{Command, Overlay, Reply, Scope};
-use haltgate_conversions::agent::RuleInput;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;

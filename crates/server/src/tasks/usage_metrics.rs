@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::{Attribute, NanoUsd, OrganizationId, Timestamp};
+use haltgate_protocol::money::to_dollars;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::query::{self, UsageFilter, UsageGroup};
 use haltgate_state_machine::row::usage::{Interval, OTHER};
 use haltgate_state_machine::row::{Fault, Rows, UsageTotals};
-use haltgate_protocol::money::to_dollars;
 
 use crate::state::ServerState;
 use crate::tasks::budget_metrics::BudgetCollector;

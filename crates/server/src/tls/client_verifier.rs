@@ -51,7 +51,8 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        haltgate_protocol::cert_chain_limit::check(intermediates).map_err(|error| OtherError(Arc::new(error)))?;
+        haltgate_protocol::cert_chain_limit::check(intermediates)
+            .map_err(|error| OtherError(Arc::new(error)))?;
         let verified = self.with_crls.verify_client_cert(leaf, intermediates, now);
         // Verification stops at a revoked intermediate CA, so the leaf could still be forged.
         if matches!(

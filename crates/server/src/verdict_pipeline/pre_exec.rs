@@ -18,20 +18,20 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use haltgate_cluster::NewRecord;
+use haltgate_conversions::agent::ParsedPreExec;
 use haltgate_decision::{Reason, SessionId, Verdict};
 use haltgate_inspect::Inspectors;
 use haltgate_pipeline::evaluate::{self, evaluate_call};
 use haltgate_pipeline::recording::redact_inputs;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::agent::marked_params;
+use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_state_machine::command::{PreExec, RuleFacts};
 use haltgate_state_machine::recorded_call::{CallAttributes, Stage};
 use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::row::{Fault, Read as _, Rows};
 use haltgate_state_machine::{ActiveHalts, query};
 use haltgate_store::{ParamsKind, StateView};
-use haltgate_protocol::RpcError;
-use haltgate_conversions::agent::ParsedPreExec;
-use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_protocol::agent::marked_params;
 
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;

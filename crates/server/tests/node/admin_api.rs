@@ -2,9 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
-use haltgate_server::auth::rbac::{Target, permits};
 use haltgate_decision::identity::{Identity, Role};
 use haltgate_protocol::rpc::Rpc;
+use haltgate_server::auth::rbac::{Target, permits};
 use serde_json::{Value, json};
 
 use crate::console::{Browser, get, login_link, request};

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, stream};
 use haltgate_decision::Timestamp;
-use haltgate_server::{Clock, SystemClock};
 use haltgate_protocol::guard_config;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
@@ -20,6 +19,7 @@ use haltgate_protocol::proto::haltgate::admin::v1::cluster_client::ClusterClient
 use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use haltgate_protocol::proto::shackle::v1 as shackle;
 use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_server::{Clock, SystemClock};
 use tonic::transport::Channel;
 
 use crate::console::{Browser, get};
@@ -111,8 +111,11 @@ impl Clock for PastClock {
 /// Runs sessions of every agent on every day, until the audit log has at least `entries` entries.
 async fn create_history(node: &TestNode, clock: &PastClock, entries: u64) {
     let root = node.connect("cluster/admin/root").await.unwrap();
-    let budget =
-        haltgate_protocol::admin::budget::set_request("budget".to_owned(), "org/acme/budget/total", "10000000");
+    let budget = haltgate_protocol::admin::budget::set_request(
+        "budget".to_owned(),
+        "org/acme/budget/total",
+        "10000000",
+    );
     BudgetsClient::new(root.clone()).set(budget).await.unwrap();
     let guard = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),

@@ -9,7 +9,6 @@
 
 use std::process::Command;
 
-use haltgate_server::{Config, Running};
 use haltgate_protocol::guard_config;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
@@ -18,6 +17,7 @@ use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use haltgate_protocol::proto::shackle::v1 as shackle;
 use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use haltgate_protocol::{Code, RpcError};
+use haltgate_server::{Config, Running};
 use tonic::Status;
 use tonic::transport::Channel;
 

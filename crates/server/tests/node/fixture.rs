@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use haltgate_server::{Clock, Config, Running, SystemClock};
 use haltgate_protocol::admin::budget::set_request;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
 use haltgate_protocol::proto::haltgate::admin::v1::cluster_client::ClusterClient;
 use haltgate_protocol::proto::shackle::v1 as shackle;
 use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_server::{Clock, Config, Running, SystemClock};
 use rcgen::string::Ia5String;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,

@@ -29,7 +29,11 @@ async fn preset_solo_inspects_large_arguments_and_allows_harmless_ones() {
         ("links", "see https://example.com/a\n"),
     ] {
         let input = json!({ "file_path": "/w/a.txt", "content": fill(line) });
-        assert_eq!(denial(&node, &key.key, id, id, "Write", input).await, None, "{id}");
+        assert_eq!(
+            denial(&node, &key.key, id, id, "Write", input).await,
+            None,
+            "{id}"
+        );
     }
     let text = fill("an ordinary line of text\n");
     for (tool, field, value, rule) in [

@@ -45,8 +45,16 @@ pub async fn install_guard(root: &tonic::transport::Channel, config: &str) {
 
 /// Sends a call of `run` with the request ID `id`. Returns the message for the model, unless the
 /// call is allowed.
-pub async fn denial(node: &TestNode, key: &str, run: &str, id: &str, tool: &str, params: Value) -> Option<String> {
-    let body = json!({ "session_key": run, "tool": tool, "params": params, "cwd": "/w", "follow_approval": true });
+pub async fn denial(
+    node: &TestNode,
+    key: &str,
+    run: &str,
+    id: &str,
+    tool: &str,
+    params: Value,
+) -> Option<String> {
+    let body =
+        json!({ "session_key": run, "tool": tool, "params": params, "cwd": "/w", "follow_approval": true });
     let (status, response) = post(node, key, id, CALLS, &body).await;
     assert_eq!(status, 200, "{response}");
     (response["verdict"] != "ALLOW").then(|| response["model_message"].as_str().unwrap().to_owned())

@@ -203,13 +203,12 @@ async fn burst_of_new_sessions_is_not_limited() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_stream_does_not_block_other_calls() {
     const REQUESTS: u64 = 5_000;
-    let node = TestNode::start("[limits]\nin_flight = 32768\n")
-        .await
-        .unwrap();
+    let node = TestNode::start("[limits]\nin_flight = 32768\n").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let session_id = session.clone();
-    let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| multiplexed(call(&session_id, number))));
+    let requests =
+        tokio_stream::iter((1..=REQUESTS).map(move |number| multiplexed(call(&session_id, number))));
     let mut responses = agent.multiplex(requests).await.unwrap().into_inner();
     // Unary calls on the same connection succeed both before and while the responses are read.
     for number in 1..=REQUESTS {

@@ -112,7 +112,8 @@ async fn invalid_message_and_misplaced_opt_out_are_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policy_error_names_the_rule_that_could_not_be_evaluated() {
     let mut agent = Agent::start().await;
-    let guard = "rules = [{ id = 'other', tools = ['rm'] }, { id = 'large-refund', expr = 'args.amount > 100' }]";
+    let guard =
+        "rules = [{ id = 'other', tools = ['rm'] }, { id = 'large-refund', expr = 'args.amount > 100' }]";
     agent.put_guard("org/acme", guard).await.unwrap();
     let denied = agent.call("run", "refund", json!({})).await;
     assert_eq!(denied["reason"], "policy:error");

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use haltgate_client::{ALREADY_ALLOWED, Call, Client, Credentials, GuardedSession, Registration, ToolOutput};
 use haltgate_decision::{DurationNs, NanoUsd, Timestamp};
-use haltgate_server::{Clock, SystemClock};
 use haltgate_protocol::guard_config;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
 use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use haltgate_protocol::proto::shackle::v1 as sp;
+use haltgate_server::{Clock, SystemClock};
 use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;

@@ -195,10 +195,7 @@ async fn only_a_permitted_api_key_is_exempt_from_loop_detection() {
         }
         // A circuit breaker that has tripped also denies the calls of the next session.
         end(&node, &key, &open_session(&root).await).await;
-        assert_eq!(
-            is_allowed(&node, &key, "last").await,
-            is_permitted
-        );
+        assert_eq!(is_allowed(&node, &key, "last").await, is_permitted);
         node.stop().await;
     }
 }

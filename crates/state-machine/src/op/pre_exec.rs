@@ -23,9 +23,7 @@ use haltgate_audit::Entry;
 use haltgate_audit::facts::Bytes;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::policy::Denied;
-use haltgate_decision::{
-    ApprovalId, Decision, DurationNs, NanoUsd, Reason, ReasonClass, Rule, Verdict,
-};
+use haltgate_decision::{ApprovalId, Decision, DurationNs, NanoUsd, Reason, ReasonClass, Rule, Verdict};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::budget::argument_amounts::has_amounts;

@@ -8,8 +8,8 @@
 //! Issuing API keys is opt-in, because they outlive the token. Revoking them with it would
 //! disconnect every tenant whenever the token is rotated.
 
-use haltgate_decision::identity::{TOKEN_SEPARATOR, parse_user, user_name};
 use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::identity::{TOKEN_SEPARATOR, parse_user, user_name};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{IssueToken, Principal, RevokeToken};

@@ -6,9 +6,9 @@
 //! The change increments the halt epoch, the counter that nodes already watch for kill switch
 //! changes. That is how they notice it.
 
-use haltgate_decision::identity::TOKEN_SEPARATOR;
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::OrganizationId;
+use haltgate_decision::identity::TOKEN_SEPARATOR;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::SetRevocation;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 
+use haltgate_decision::identity::PROBE_ORGANIZATION;
 use haltgate_decision::{
     AgentId, Attribute, AttributeValue, Attribution, CredentialId, Keyword, OrganizationId, Timestamp,
 };
-use haltgate_decision::identity::PROBE_ORGANIZATION;
 
 use super::scan;
 use crate::principal::Principal;

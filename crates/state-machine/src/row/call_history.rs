@@ -144,10 +144,7 @@ impl CallHistories {
 impl CallHistory {
     /// Returns the approximate encoded size of the recent calls.
     pub(crate) fn recent_bytes(&self) -> usize {
-        self.recent
-            .iter()
-            .map(|call| 80 + call.tool.as_str().len())
-            .sum()
+        self.recent.iter().map(|call| 80 + call.tool.as_str().len()).sum()
     }
 
     fn contains(&self, call_number: u64) -> bool {

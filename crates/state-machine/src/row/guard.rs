@@ -6,15 +6,18 @@
 
 use std::sync::Arc;
 
-use haltgate_decision::{RuleSet, AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, ModelAliases, NanoUsd, Pattern, PerBillion, ToolName, ToolPattern};
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::breaker::settings_and_detectors::ErrorRate;
 use haltgate_decision::facts::Mode;
+use haltgate_decision::identity::AgentPattern;
 use haltgate_decision::policy::{LIST_MAX, Prerequisite, Rule, check_rules};
 use haltgate_decision::tool_catalog::{CATALOG_ENTRIES_MAX, Catalog, DecisionType, ToolFact};
+use haltgate_decision::{
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, ModelAliases, NanoUsd, Pattern,
+    PerBillion, RuleSet, ToolName, ToolPattern,
+};
 use minicbor::data::Type;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
-use haltgate_decision::identity::AgentPattern;
 
 use crate::encoding::Canonical;
 use crate::owner::Owner;

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use haltgate_decision::{AgentId, AttributeValue, Digest, DurationNs, OrganizationId};
 use haltgate_decision::identity::PROBE_ORGANIZATION;
+use haltgate_decision::{AgentId, AttributeValue, Digest, DurationNs, OrganizationId};
 
 use crate::encoding::{Canonical, encoded_len};
 pub use crate::principal::IssuerRef;

@@ -1,11 +1,11 @@
 //! The replies to commands. They are among the row types because they are stored for retries.
 
 use haltgate_decision::session_labels::Findings;
+use haltgate_decision::value::money::UNCHARGED_WARNING;
 use haltgate_decision::{
     ApprovalId, CredentialId, Digest, DurationNs, HaltMode, Keyword, NanoUsd, Reason, SessionId, Timestamp,
     Verdict,
 };
-use haltgate_decision::value::money::UNCHARGED_WARNING;
 
 use crate::owner::Owner;
 use crate::row::approval::{ApprovalStatus, Successor};
@@ -16,7 +16,6 @@ use crate::row::refusal::Refusal;
 use crate::row::session::SessionStatus;
 use crate::row::ticket::Authorization;
 use crate::row::user::User;
-
 
 haltgate_decision::stored! {
     /// The reply to one command.

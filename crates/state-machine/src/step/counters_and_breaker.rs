@@ -16,9 +16,7 @@ use haltgate_decision::breaker::loops::CurrentCall;
 use haltgate_decision::breaker::session_limits;
 use haltgate_decision::breaker::settings_and_detectors::Candidate;
 use haltgate_decision::facts::Mode;
-use haltgate_decision::{
-    Breakers, DurationNs, Reason, RecentCall, Rule, Timestamp,
-};
+use haltgate_decision::{Breakers, DurationNs, Reason, RecentCall, Rule, Timestamp};
 
 use crate::apply_context::ApplyContext;
 use crate::command::{PostExec, PreExec};
@@ -128,10 +126,7 @@ fn count_in_windows(session: &mut Session, call: &PreExec, path: &GuardPath, now
             .windows
             .retain(|(_, length), window| is_open(*length, window));
     }
-    let (tool, enforced) = (
-        call.lowercase_tool(),
-        window_lengths(path, Mode::Enforce),
-    );
+    let (tool, enforced) = (call.lowercase_tool(), window_lengths(path, Mode::Enforce));
     for length in lengths {
         let (key, is_enforced) = ((tool.clone(), length), enforced.contains(&length));
         // `window_exceeded` limits the number of enforced windows. It denies nothing for a guard in
@@ -234,10 +229,7 @@ pub(crate) fn retry_after(
             .rates(Mode::Enforce)
             .map(|rate| session.counters.rate.retry_after(now, rate))
             .max(),
-        Reason::WindowExceeded => path
-            .windows(Mode::Enforce)
-            .filter_map(until_window_ends)
-            .max(),
+        Reason::WindowExceeded => path.windows(Mode::Enforce).filter_map(until_window_ends).max(),
         _ => None,
     }
 }

@@ -37,7 +37,10 @@ pub const LISTS: [&str; 16] = [
 pub fn guard_with_rules(pattern: &str, size: usize, variant: usize) -> Guard {
     let rule = |number| Rule {
         tools: vec![ToolPattern::parse(pattern).unwrap(); size],
-        ..Rule::new(RuleId::parse(&format!("{variant}-{number}")).unwrap(), Effect::Note)
+        ..Rule::new(
+            RuleId::parse(&format!("{variant}-{number}")).unwrap(),
+            Effect::Note,
+        )
     };
     Guard {
         rules: (0..5).map(rule).collect(),

@@ -13,16 +13,16 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use haltgate_decision::breaker::loops::PREVIOUS_MARKERS_MAX;
 use haltgate_decision::facts::Mode;
+use haltgate_decision::identity::AgentPattern;
 use haltgate_decision::policy::{Effect, Rule};
 use haltgate_decision::{Digest, DurationNs, NanoUsd, RuleId, SessionId, ToolName, ToolPattern};
-use haltgate_state_machine::{Owner, Command, Guard, GuardScope, Reply, Setting, SettingSet, Window};
 use haltgate_state_machine::command::{PostExec, PreExec, PutBundle, RecordHeartbeats, RenewHolds, Usage};
-use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::guard::run_limits::forbidden_setting;
 use haltgate_state_machine::row::conversation::ConversationMarkers;
 use haltgate_state_machine::row::proposal::{Evidence, Proposal};
-use haltgate_decision::breaker::loops::PREVIOUS_MARKERS_MAX;
+use haltgate_state_machine::{Command, Guard, GuardScope, Owner, Reply, Setting, SettingSet, Window};
 
 use crate::inputs::{LISTS, budget, fill, keywords};
 use crate::tenant::{Cost, Tenant, agent, agent_id, guard_id, named, organization, session_id, user};

@@ -20,8 +20,7 @@ fn guard_digests_are_stable() {
         parent: Some(haltgate_decision::GuardId::parse("root").unwrap()),
         ..streak_guard()
     };
-    let digests =
-        [streak_guard(), extended_guard, Guard::default()].map(|guard| guard.digest().to_string());
+    let digests = [streak_guard(), extended_guard, Guard::default()].map(|guard| guard.digest().to_string());
     assert_eq!(
         digests,
         [

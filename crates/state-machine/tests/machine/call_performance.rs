@@ -5,12 +5,12 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
+use haltgate_decision::identity::AgentPattern;
 use haltgate_decision::{
     AgentId, BudgetFacts, Digest, Facts, NanoUsd, OrganizationId, SessionId, Timestamp, ToolName, Verdict,
     decide,
 };
 use haltgate_state_machine::command::{Init, PreExec, Principal, Register};
-use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::row::{Fault, Key, Row, Rows, bytes};
 use haltgate_state_machine::{Batch, Change, Command, Guard, Overlay, Position, Reply, VERSION, apply};
 

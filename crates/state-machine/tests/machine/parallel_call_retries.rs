@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, ToolName, Verdict};
-use haltgate_state_machine::command::{ApprovalDecision, Decide, Init, Params, PreExec, Principal, Register, Request};
 use haltgate_decision::identity::AgentPattern;
+use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, ToolName, Verdict};
+use haltgate_state_machine::command::{
+    ApprovalDecision, Decide, Init, Params, PreExec, Principal, Register, Request,
+};
 use haltgate_state_machine::reply::Reply;
 use haltgate_state_machine::row::{ApprovalStatus, Key, Row};
 use haltgate_state_machine::{Command, Guard};

@@ -1,23 +1,23 @@
 //! The fixed sets of principals, scopes, guards, arguments and request IDs that random steps choose
 //! from.
 
-use haltgate_decision::{Keyword, RuleSet, AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Loops, NanoUsd, OrganizationId, PerBillion, RequestId, Rule, RuleId, ToolPattern};
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::breaker::settings_and_detectors::ErrorRate;
 use haltgate_decision::facts::Mode;
-use haltgate_decision::policy::{
-    self, Effect, Expr, LabelTest, StateCondition,
-};
-use haltgate_decision::tool_catalog::{Catalog, ToolFact};
-use haltgate_state_machine::command::{ModelCall, Principal, Request};
 use haltgate_decision::identity::AgentPattern;
+use haltgate_decision::policy::{self, Effect, Expr, LabelTest, StateCondition};
+use haltgate_decision::tool_catalog::{Catalog, ToolFact};
+use haltgate_decision::{
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, NanoUsd, OrganizationId,
+    PerBillion, RequestId, Rule, RuleId, RuleSet, ToolPattern,
+};
+use haltgate_state_machine::command::{ModelCall, Principal, Request};
 use haltgate_state_machine::row::level::Level;
 use haltgate_state_machine::row::outcome::UnresolvedPolicy;
 use haltgate_state_machine::row::price::ListPrice;
 use haltgate_state_machine::row::proposal::{Evidence, Proposal};
 use haltgate_state_machine::{
-    BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, Quote, TripPolicy, Unsettled,
-    Window,
+    BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, Quote, TripPolicy, Unsettled, Window,
 };
 
 /// The agents, as pairs of organization and agent ID.

@@ -14,16 +14,21 @@ use approvals::console_command;
 use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use haltgate_audit::chain::follows;
 use haltgate_audit::{ChainHead, Entry, seal};
-use haltgate_decision::{
-    AgentId, ApprovalId, AttemptToken, Attribution, CredentialId, Digest, GuardId, OrganizationId,
-    RequestId, SessionId, SessionKey, Timestamp, ToolName,
-};
-use haltgate_state_machine::command::{AdvanceChannelCursor, ControlSession, EndSession, Engage, Execution, Init, IssueCredential, IssueToken, Params, PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register, RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, RevokeToken, SessionAction, SetPriceTable, SetRevocation, Usage};
 use haltgate_decision::identity::AgentPattern;
+use haltgate_decision::{
+    AgentId, ApprovalId, AttemptToken, Attribution, CredentialId, Digest, GuardId, OrganizationId, RequestId,
+    SessionId, SessionKey, Timestamp, ToolName,
+};
+use haltgate_state_machine::command::{
+    AdvanceChannelCursor, ControlSession, EndSession, Engage, Execution, Init, IssueCredential, IssueToken,
+    Params, PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register,
+    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, RevokeToken, SessionAction,
+    SetPriceTable, SetRevocation, Usage,
+};
 use haltgate_state_machine::reply::{Reply, VerdictReply};
 use haltgate_state_machine::row::price::PriceFile;
 use haltgate_state_machine::row::{CREDENTIAL_TTL_MIN, Chain, HaltMode, Key, Row, TokenAccess};
-use haltgate_state_machine::{Applied, Batch, Command, Position, VERSION, invariants, Change, Overlay};
+use haltgate_state_machine::{Applied, Batch, Change, Command, Overlay, Position, VERSION, invariants};
 use output::{format_entry, format_reply};
 use parse::{
     ScriptError, flag, guard, id, number, operator, parse_duration, request, required, root, signer,

@@ -2,7 +2,9 @@
 
 use haltgate_audit::Kind;
 use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, Timestamp};
-use haltgate_state_machine::command::{BudgetAction, BudgetSettings, ChangeBudget, IssueToken, Principal, RevokeToken};
+use haltgate_state_machine::command::{
+    BudgetAction, BudgetSettings, ChangeBudget, IssueToken, Principal, RevokeToken,
+};
 use haltgate_state_machine::row::TokenAccess;
 use haltgate_state_machine::{Command, Guard, Reply};
 

@@ -15,11 +15,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use haltgate_archive::block::{self, Block};
+use haltgate_archive::{EntryRange, SEGMENT_ENTRIES, Segment};
 use haltgate_audit::{Entry, Seal, chain};
 use haltgate_state_machine::row::{Key, Read as _, Row};
 use parking_lot::Mutex;
-use haltgate_archive::block::{self, Block};
-use haltgate_archive::{EntryRange, SEGMENT_ENTRIES, Segment};
 
 use crate::audit::reader::{self, BlockCache, ChainView, first_sequence};
 use crate::context::StoreContext;

@@ -7,10 +7,10 @@
 
 use std::sync::Arc;
 
+use haltgate_archive::block::Block;
 use haltgate_audit::{Entry, Seal};
 use haltgate_state_machine::row::{Chain, Fault, Key, Read as _, Retention, Row, Rows as _};
 use parking_lot::Mutex;
-use haltgate_archive::block::Block;
 
 use crate::db_keys;
 use crate::error::StoreError;

@@ -7,8 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use haltgate_store::{Options, Store, StoreError, Vote};
 use haltgate_archive::EntryRange;
+use haltgate_store::{Options, Store, StoreError, Vote};
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use tempfile::TempDir;
 

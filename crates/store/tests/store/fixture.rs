@@ -8,11 +8,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
+use haltgate_decision::identity::AgentPattern;
 use haltgate_decision::{
     AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp, ToolName,
 };
-use haltgate_state_machine::command::{Engage, Init, Params, PostExec, PreExec, Principal, Register, Release, Request};
-use haltgate_decision::identity::AgentPattern;
+use haltgate_state_machine::command::{
+    Engage, Init, Params, PostExec, PreExec, Principal, Register, Release, Request,
+};
 use haltgate_state_machine::row::HaltMode;
 use haltgate_state_machine::{Batch, Command, Guard, Overlay, Position, Reply, Scope};
 use haltgate_store::{Entry, LogId, Member, Membership, MemoryNode, Options, Payload, StateHash, Store};

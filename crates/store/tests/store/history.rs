@@ -5,11 +5,11 @@
 //! A seal contains the signature of a range of audit entries. To backfill is to fetch missing
 //! entries from another node. The workload is the fixed sequence of Raft log entries in `fixture`.
 
+use haltgate_archive::{EntryRange, Location, ObjectStorage, Segment};
 use haltgate_audit::{Signer, seal};
 use haltgate_state_machine::Command;
 use haltgate_state_machine::command::{RecordRetention, RegisterKey, RetentionEvent};
 use haltgate_store::{CrashSurvival, Options, Store, StoreError};
-use haltgate_archive::{EntryRange, Location, ObjectStorage, Segment};
 
 use crate::fixture::{Backend, apply, entries, entry_with_commands, reference_hash};
 use crate::snapshots::{build, install, transfer};

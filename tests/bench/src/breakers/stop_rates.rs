@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use haltgate_decision::{Digest, IdError, Loops, ToolName};
-use haltgate_state_machine::Guard;
 use haltgate_policy_sim::BreakerSimulator;
+use haltgate_state_machine::Guard;
 
 /// A session contains a real loop if this many consecutive calls include at most
 /// [`LOOP_DISTINCT_MAX`] distinct calls.

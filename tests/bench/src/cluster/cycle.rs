@@ -11,9 +11,9 @@ use reqwest::{RequestBuilder, StatusCode, Url};
 use serde::Deserialize;
 
 use super::error::BenchError;
-use crate::sdk_requests::SdkCall;
 use crate::call_generator::{Call, Pool};
 use crate::closed_loop::Verdict;
+use crate::sdk_requests::SdkCall;
 
 /// The estimate and the reported cost of a call, in US dollars.
 const COST: &str = "0.001000000";

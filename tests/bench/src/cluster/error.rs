@@ -4,12 +4,12 @@ use std::str::FromStr;
 
 use haltgate_client::OpenError;
 use haltgate_client::remote::RequestError;
+use haltgate_conversions::guard_config::GuardFileError;
 use haltgate_http_client::BuildError;
 use haltgate_terminal::{CliError, Diagnostic, ExitStatus};
 use reqwest::Url;
 use tokio::task::JoinError;
 use tonic::Status;
-use haltgate_conversions::guard_config::GuardFileError;
 
 /// The reason why a benchmark has no report.
 #[derive(Debug, thiserror::Error)]

@@ -8,11 +8,11 @@ use std::time::Instant;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::{Client, Registration, nonce, request_id};
+use haltgate_conversions::guard_config::parse_and_validate;
 use haltgate_local_node::process_cluster::{CLUSTER_READY_TIMEOUT, ProcessCluster};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1 as sp;
 use tokio::task::JoinSet;
-use haltgate_conversions::guard_config::parse_and_validate;
 
 use super::error::BenchError;
 use super::options::Options;

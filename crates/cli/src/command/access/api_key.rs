@@ -1,8 +1,8 @@
 //! `haltgate access api-key`: manages the API keys of agents that have no client certificate.
 
 use haltgate_client::request_id;
-use haltgate_terminal::{output, CliError};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{CliError, output};
 use serde_json::{Value, json};
 use tonic::Code;
 

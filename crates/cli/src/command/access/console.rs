@@ -1,13 +1,13 @@
 //! `haltgate console`: opens the web console, creates sign-in links, and signs users out.
 
 use haltgate_client::remote::Remote;
-use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole};
 use haltgate_connection::launch_browser;
+use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole};
 use haltgate_local_node::requests::open_console;
-use haltgate_terminal::output::{self, outln};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use serde_json::json;
 use haltgate_terminal::CliError;
+use haltgate_terminal::output::{self, outln};
+use serde_json::json;
 
 use crate::args::{Console, ConsoleCommand, Output, RemoteArgs};
 use crate::connection::no_certificate;

@@ -7,10 +7,10 @@
 //! that it has reached that epoch.
 
 use haltgate_client::request_id;
-use haltgate_terminal::{ExitStatus, CliError};
-use haltgate_terminal::output::{self, Style};
 use haltgate_protocol::admin::halt_text::not_confirmed;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::output::{self, Style};
+use haltgate_terminal::{CliError, ExitStatus};
 use serde_json::{Value, json};
 
 use crate::args::{Identity, Output, ReinstateIdentity, RevokeIdentity};

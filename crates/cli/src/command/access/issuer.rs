@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use haltgate_client::request_id;
-use haltgate_terminal::{ExitStatus, input_file, output, CliError};
 use haltgate_conversions::admin::issuer;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{CliError, ExitStatus, input_file, output};
 use serde_json::{Value, json};
 
 use crate::args::{IssuerCommand, Output, RemoteArgs};

@@ -4,14 +4,14 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use haltgate_server::identity::revocation_key::revocation_keys;
 use haltgate_connection::pki::{CA_FILE_NAME, CertificateAuthority, CertificateSpec};
+use haltgate_server::identity::revocation_key::revocation_keys;
+use haltgate_terminal::CliError;
 use serde_json::json;
 use time::Duration;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
-use haltgate_terminal::CliError;
 
 use crate::args::{Output, Pki};
 use crate::error::file_error;

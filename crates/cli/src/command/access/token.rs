@@ -1,8 +1,8 @@
 //! `haltgate access token`: manages the service tokens with which other systems call the admin API.
 
 use haltgate_client::request_id;
-use haltgate_terminal::{output, CliError};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{CliError, output};
 use serde_json::{Value, json};
 
 use crate::args::{IssueToken, Output, Token};

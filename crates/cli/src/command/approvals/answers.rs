@@ -4,11 +4,11 @@ use std::io::IsTerminal as _;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_terminal::{output, CliError};
 use haltgate_conversions::admin::answer::{Question, remember_request};
-use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use serde_json::{Value, json};
 use haltgate_protocol::admin::display_subject;
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{CliError, output};
+use serde_json::{Value, json};
 
 use crate::args::{Output, RememberAnswers};
 use crate::lookup;

@@ -7,8 +7,8 @@ use haltgate_client::remote::Remote;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::ApprovalsWatchResponse as Event;
 use haltgate_protocol::proto::shackle::v1::ApprovalStatus;
-use tonic::Streaming;
 use haltgate_terminal::CliError;
+use tonic::Streaming;
 
 use super::{fetch, is_open};
 

@@ -9,11 +9,11 @@ use futures::TryStreamExt as _;
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_coding_agents::hook::{OpenPrompt, register_watcher};
-use haltgate_terminal::keys::Keys;
-use haltgate_terminal::{output, CliError};
 use haltgate_conversions::admin::approval::secret_pointers;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::ApprovalDecision;
+use haltgate_terminal::keys::Keys;
+use haltgate_terminal::{CliError, output};
 use serde_json::{Value, json};
 
 use super::events::{Events, subscribe};

@@ -4,8 +4,8 @@
 use haltgate_audit::WitnessKey;
 use haltgate_audit_tools::checkpoint::{VerifiedCheckpoint, collect_signatures, fetch, fetch_cosigned};
 use haltgate_decision::hex;
-use serde_json::json;
 use haltgate_terminal::CliError;
+use serde_json::json;
 
 use crate::args::{Output, TakeCheckpoint};
 

@@ -8,14 +8,14 @@ use haltgate_audit::Kind;
 use haltgate_audit::facts::DecisionInputs;
 use haltgate_audit::verdict_replay::recompute_verdict;
 use haltgate_audit_tools::explain;
+use haltgate_conversions::guard_config::guard_config;
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{Rule, hex};
-use haltgate_state_machine::Guard;
-use haltgate_terminal::output::{self, Style};
 use haltgate_protocol::guard_config::file;
-use haltgate_conversions::guard_config::guard_config;
-use serde_json::{Value, json};
+use haltgate_state_machine::Guard;
 use haltgate_terminal::CliError;
+use haltgate_terminal::output::{self, Style};
+use serde_json::{Value, json};
 
 use crate::args::{Explain, Output};
 

@@ -3,8 +3,8 @@
 
 use haltgate_audit_tools::inclusion_proof::{self, ProvenEntry};
 use haltgate_audit_tools::trust_anchors;
-use haltgate_terminal::{output, CliError};
 use haltgate_protocol::audit_export::EntryLine;
+use haltgate_terminal::{CliError, output};
 use serde_json::json;
 
 use crate::args::{Output, ProveEntry, VerifyProof};

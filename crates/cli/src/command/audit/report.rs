@@ -2,9 +2,9 @@
 
 use haltgate_audit_tools::report::{self, Options};
 use haltgate_connection::files::AtomicFile;
+use haltgate_terminal::CliError;
 use haltgate_terminal::output::outln;
 use serde_json::json;
-use haltgate_terminal::CliError;
 
 use crate::args::{Framework, Output, RemoteArgs, ReportAudit};
 use crate::error::file_error;

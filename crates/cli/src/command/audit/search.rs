@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use haltgate_audit::{Detail, Entry, Kind};
-use haltgate_decision::{NanoUsd, Verdict};
-use haltgate_terminal::{output, CliError};
-use haltgate_protocol::audit_export::EntryLine;
 use haltgate_conversions::pagination::PAGE_MAX;
+use haltgate_decision::{NanoUsd, Verdict};
+use haltgate_protocol::audit_export::EntryLine;
 use haltgate_protocol::proto::haltgate::audit::v1 as proto;
 use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_terminal::{CliError, output};
 use serde_json::{Value, json};
 
 use crate::args::{Output, SearchAudit, VerdictFilter};

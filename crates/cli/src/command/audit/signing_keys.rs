@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use haltgate_audit::PublicKey;
 use haltgate_client::remote::Remote;
+use haltgate_protocol::audit_export::KeyLine;
+use haltgate_terminal::CliError;
 use serde_json::json;
 use tokio::time::Instant;
-use haltgate_terminal::CliError;
-use haltgate_protocol::audit_export::KeyLine;
 
 use crate::args::{AuditKey, Output, RetireKey, RotateKey};
 

@@ -1,8 +1,8 @@
 //! `haltgate audit witness`: a C2SP tlog-witness server and client.
 
 use haltgate_audit_tools::witness::{self, Options};
-use serde_json::json;
 use haltgate_terminal::CliError;
+use serde_json::json;
 
 use crate::args::{self, LatestWitnessed, Output, ServeWitness};
 

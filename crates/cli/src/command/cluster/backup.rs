@@ -3,11 +3,11 @@
 mod audit_log;
 mod transfer;
 
-use haltgate_local_node::config_error;
 use haltgate_audit_tools::backup_catalog::Manifest;
 use haltgate_decision::hex;
+use haltgate_local_node::config_error;
 use haltgate_server::Config;
-use haltgate_terminal::{output, progress, CliError};
+use haltgate_terminal::{CliError, output, progress};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use serde_json::json;

@@ -7,12 +7,12 @@
 
 use std::time::Duration;
 
-use haltgate_local_node::config_error;
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_server::Config;
-use haltgate_terminal::{ExitStatus, output, CliError};
+use haltgate_local_node::config_error;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_server::Config;
+use haltgate_terminal::{CliError, ExitStatus, output};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

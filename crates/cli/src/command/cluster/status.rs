@@ -11,9 +11,9 @@ mod organization;
 use haltgate_decision::hex;
 use haltgate_health::Problem;
 use haltgate_health::status::{degraded_reason, query_cluster, query_node};
-use haltgate_terminal::{ExitStatus, CliError};
-use haltgate_terminal::output::{self, Style, outln};
 use haltgate_protocol::proto::haltgate::admin::v1::ClusterStatusResponse;
+use haltgate_terminal::output::{self, Style, outln};
+use haltgate_terminal::{CliError, ExitStatus};
 use serde_json::{Value, json};
 
 use crate::args::{Output, Status};

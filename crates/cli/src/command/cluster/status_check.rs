@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use haltgate_client::remote::Remote;
 use haltgate_coding_agents::SupportedAgent;
-use haltgate_health::{Problem, check_cluster};
 use haltgate_connection::agent_connection::variable;
 use haltgate_connection::local_node::LocalNode;
-use haltgate_terminal::{output, CliError};
+use haltgate_health::{Problem, check_cluster};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{CliError, output};
 use serde_json::json;
 
 use crate::args::{Output, RemoteArgs, StatusCheck};

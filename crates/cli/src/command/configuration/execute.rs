@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, stream};
-use haltgate_planner::Bundle;
-use haltgate_planner::plan::{Plan, Step};
 use haltgate_client::remote::Remote;
 use haltgate_client::{error_detail, request_id};
-use haltgate_state_machine::row::halt::SUSPENSION_INCIDENT;
-use haltgate_terminal::{ExitStatus, output, CliError};
 use haltgate_conversions::admin::stored_guard;
+use haltgate_planner::Bundle;
+use haltgate_planner::plan::{Plan, Step};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::rpc::Unary;
+use haltgate_state_machine::row::halt::SUSPENSION_INCIDENT;
+use haltgate_terminal::{CliError, ExitStatus, output};
 use tonic::Code;
 
 use crate::command::access::issuer::check_confirmed;

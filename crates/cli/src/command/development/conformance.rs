@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use haltgate_terminal::{input_file, CliError};
 use haltgate_terminal::output::outln;
+use haltgate_terminal::{CliError, input_file};
 
 use crate::error::file_error;
 

@@ -2,9 +2,9 @@
 
 use haltgate_demo::console::{self, Access};
 use haltgate_demo::tour;
+use haltgate_terminal::CliError;
 use haltgate_terminal::output::{self, outln};
 use serde_json::json;
-use haltgate_terminal::CliError;
 
 use crate::args::Output;
 

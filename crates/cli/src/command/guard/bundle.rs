@@ -8,10 +8,10 @@ use std::path::Path;
 use haltgate_audit::Signer;
 use haltgate_client::request_id;
 use haltgate_decision::{hex, unhex};
-use haltgate_state_machine::command::PutBundle;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use serde_json::json;
+use haltgate_state_machine::command::PutBundle;
 use haltgate_terminal::CliError;
+use serde_json::json;
 
 use super::preview::{print_lint_warnings, print_preview};
 use super::{files, scopes, shadow};
@@ -75,9 +75,8 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
                         haltgate_state_machine::Guard::deletion(version),
                     )]
                 }
-                None => {
-                    haltgate_conversions::admin::guard_bundle::guards(&read(guards)?).map_err(CliError::usage)?
-                }
+                None => haltgate_conversions::admin::guard_bundle::guards(&read(guards)?)
+                    .map_err(CliError::usage)?,
             };
             let bundle = PutBundle::signed_data(&guards);
             let signature = hex(&bundle.sign(&signer(&key_file)?));

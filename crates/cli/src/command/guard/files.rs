@@ -4,10 +4,10 @@
 
 use std::path::Path;
 
-use haltgate_terminal::{input_file, output, CliError};
+use haltgate_conversions::guard_config::parse_and_validate;
 use haltgate_protocol::guard_config::{file, presets};
 use haltgate_protocol::proto::shackle::v1::GuardConfig;
-use haltgate_conversions::guard_config::parse_and_validate;
+use haltgate_terminal::{CliError, input_file, output};
 
 use crate::args::Preset;
 use crate::error::file_error;

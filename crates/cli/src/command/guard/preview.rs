@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_terminal::{output, CliError};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{CliError, output};
 use serde_json::{Value, json};
 
 use crate::args::Output;

@@ -1,10 +1,10 @@
 //! Decides whether a scope on the command line means the cluster's guard or an organization's own.
 
+use haltgate_protocol::proto::haltgate::admin::v1::GuardsGetRequest;
 use haltgate_state_machine::row::level::needs_ownership;
 use haltgate_state_machine::{GuardScope, Owner};
-use haltgate_protocol::proto::haltgate::admin::v1::GuardsGetRequest;
-use tonic::Code;
 use haltgate_terminal::CliError;
+use tonic::Code;
 
 use crate::args::{OwnerArgs, RemoteArgs};
 

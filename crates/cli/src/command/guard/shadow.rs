@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use haltgate_client::remote::Remote;
-use haltgate_state_machine::{GuardScope, Owner, Scope};
-use haltgate_terminal::output::{self, Style};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::audit::v1::{AuditCountDenialsRequest, DenialCount};
 use haltgate_protocol::proto::shackle::v1::GuardMode;
-use serde_json::json;
+use haltgate_state_machine::{GuardScope, Owner, Scope};
 use haltgate_terminal::CliError;
+use haltgate_terminal::output::{self, Style};
+use serde_json::json;
 
 use super::{fetch, put, scopes};
 use crate::args::{Output, Shadow, SwitchShadow};
@@ -45,7 +45,15 @@ async fn switch(change: SwitchShadow, is_on: bool, output: Output) -> Result<(),
     }
     let shadow_scopes = list(&remote).await.ok();
     if is_changed {
-        put(&remote, &scope, config, with_mode(&stored.source, is_on), change.reason, Vec::new()).await?;
+        put(
+            &remote,
+            &scope,
+            config,
+            with_mode(&stored.source, is_on),
+            change.reason,
+            Vec::new(),
+        )
+        .await?;
     }
     let state = match (is_changed, is_on) {
         (true, true) => {

@@ -2,15 +2,13 @@
 
 use futures::future::join_all;
 use haltgate_coding_agents::hook::OpenPrompt;
-use haltgate_state_machine::Scope;
-use haltgate_terminal::{ExitStatus, output, CliError};
 use haltgate_protocol::admin::halt_text::{mode_name, not_confirmed};
 use haltgate_protocol::proto::haltgate::admin::v1::HaltsEngageResponse;
+use haltgate_state_machine::Scope;
+use haltgate_terminal::{CliError, ExitStatus, output};
 use serde_json::{Value, json};
 
-use super::{
-    engage_request, keep_trying, note_run_stop_limit, open_prompts, warn_about_private_nodes,
-};
+use super::{engage_request, keep_trying, note_run_stop_limit, open_prompts, warn_about_private_nodes};
 use crate::args::{EngageKill, Output, RemoteArgs};
 use crate::command::context;
 

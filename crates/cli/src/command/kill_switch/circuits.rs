@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use haltgate_client::remote::Remote;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1::SessionState;
-use serde_json::{Value, json};
 use haltgate_terminal::CliError;
+use serde_json::{Value, json};
 
 /// Returns a row for each tripped run, each tripped session without a run, and each agent or guard
 /// that a deleted session has left latched.

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use haltgate_client::request_id;
-use haltgate_terminal::{output, CliError};
 use haltgate_conversions::admin::detector::integrity_name;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{CliError, output};
 use serde_json::{Value, json};
 
 use crate::args::{Detector, Output, Requirement};

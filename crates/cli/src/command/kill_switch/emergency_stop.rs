@@ -6,8 +6,8 @@ use std::io::ErrorKind;
 use haltgate_local_node::config_error;
 use haltgate_server::Config;
 use haltgate_server::emergency_stop::{ControlCommand, send_command};
-use serde_json::json;
 use haltgate_terminal::CliError;
+use serde_json::json;
 
 use crate::args::{EmergencyStop, Output};
 use crate::error::file_error;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use haltgate_client::remote::Remote;
 use haltgate_coding_agents::hook::OpenPrompt;
-use haltgate_terminal::output;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::output;
 
 /// The time limit for reading a session. It is short, because the user is waiting for the halt's result.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);

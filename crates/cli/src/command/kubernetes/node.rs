@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use haltgate_terminal::{CliError, file_error, input_file};
+use haltgate_connection::files::{AtomicFile, private_temp_dir};
+use haltgate_connection::pki::{self, CertificateAuthority, CertificateSpec};
 use haltgate_kubernetes::{RESTORE_KEY, Release, wildcard_address};
 use haltgate_local_node::config_error;
-use haltgate_server::config::MemberEntry;
-use haltgate_connection::files::{private_temp_dir, AtomicFile};
-use haltgate_connection::pki::{self, CertificateAuthority, CertificateSpec};
 use haltgate_server::Config;
+use haltgate_server::config::MemberEntry;
 use haltgate_store::Identity;
+use haltgate_terminal::{CliError, file_error, input_file};
 
 use crate::args::KubernetesNode;
 
@@ -50,9 +50,14 @@ pub async fn run(args: KubernetesNode) -> Result<(), CliError> {
     config.cluster.members = nodes
         .into_iter()
         .map(|id| {
-let member = release.member(id.into());
-MemberEntry { id, grpc: member.grpc_addr, peer: member.peer_addr, http: member.http_addr }
-})
+            let member = release.member(id.into());
+            MemberEntry {
+                id,
+                grpc: member.grpc_addr,
+                peer: member.peer_addr,
+                http: member.http_addr,
+            }
+        })
         .collect();
     config
         .console
@@ -79,7 +84,8 @@ fn load_config(path: &Path) -> Result<Config, CliError> {
             path,
             path.parent().unwrap_or(Path::new("")),
             std::env::vars(),
-        ).map_err(config_error)?;
+        )
+        .map_err(config_error)?;
         check_chart_settings(&config)?;
         haltgate_server::check(&config).map_err(CliError::usage)?;
         Ok::<_, CliError>(config)
@@ -122,10 +128,7 @@ pub fn check_config(path: &Path, has_files: bool) -> Result<(), CliError> {
         lifetime: time::Duration::HOUR,
         replace: false,
     };
-    let files = authority.issue(
-        &spec,
-        &dir.path().join("node"),
-    )?;
+    let files = authority.issue(&spec, &dir.path().join("node"))?;
     (config.tls.ca, config.tls.cert, config.tls.key) = (authority.cert_path(), files.cert, files.key);
     pki::TRUST_DOMAIN.clone_into(&mut config.tls.trust_domain);
     haltgate_server::check(&config).map_err(CliError::usage)
@@ -146,7 +149,9 @@ fn check_chart_settings(config: &Config) -> Result<(), CliError> {
         ),
     ];
     match conflicts.into_iter().find(|(_, is_set)| *is_set) {
-        Some((key, _)) => Err(CliError::usage(format!("{key}: the chart manages this setting; remove it"))),
+        Some((key, _)) => Err(CliError::usage(format!(
+            "{key}: the chart manages this setting; remove it"
+        ))),
         None => Ok(()),
     }
 }
@@ -161,18 +166,12 @@ async fn restore(args: &KubernetesNode, data_dir: &Path) -> Result<(), CliError>
     for leftover in [&restored, &replaced].into_iter().filter(|dir| dir.exists()) {
         fs::remove_dir_all(leftover).map_err(file_error(leftover))?;
     }
-    let mut command =
-        tokio::process::Command::new(std::env::current_exe().map_err(CliError::failure)?);
+    let mut command = tokio::process::Command::new(std::env::current_exe().map_err(CliError::failure)?);
     command.args(["cluster", "restore"]).args(&args.restore);
     command
         .env("HALTGATE_CONFIG", &args.config)
         .env("HALTGATE_NODE_DATA_DIR", &restored);
-    if !command
-        .status()
-        .await
-        .map_err(CliError::failure)?
-        .success()
-    {
+    if !command.status().await.map_err(CliError::failure)?.success() {
         return Err(CliError::failure("the restore failed").with_hint("correct the chart's `restore` values"));
     }
     fs::rename(data_dir, &replaced).map_err(file_error(data_dir))?;

@@ -1,12 +1,12 @@
 //! `haltgate dev`: runs a development node, and prints how to connect to it.
 
-use haltgate_local_node::dev_node::{self, AGENT, AGENT_ENV_FILE, DevNode, ORGANIZATION, client_credentials};
 use haltgate_connection::files::ProcessFile;
 use haltgate_connection::local_node::LocalNode;
+use haltgate_local_node::dev_node::{self, AGENT, AGENT_ENV_FILE, DevNode, ORGANIZATION, client_credentials};
 use haltgate_local_node::loopback_console::LoopbackConsole;
+use haltgate_terminal::CliError;
 use haltgate_terminal::output::{self, outln};
 use serde_json::json;
-use haltgate_terminal::CliError;
 
 use crate::args::{DEV_DIR, Dev, Output};
 

@@ -1,10 +1,10 @@
 //! `haltgate dev --no-start`: generates the files of a cluster, and prints how to start it.
 
-use haltgate_local_node::dev_node::create_ignored_dir;
 use haltgate_connection::local_cluster::{DEFAULT_BASE_PORT, ports, write};
+use haltgate_local_node::dev_node::create_ignored_dir;
+use haltgate_terminal::CliError;
 use haltgate_terminal::output::outln;
 use serde_json::json;
-use haltgate_terminal::CliError;
 
 use crate::args::{Dev, Output};
 

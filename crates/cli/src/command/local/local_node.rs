@@ -1,8 +1,8 @@
 //! `haltgate local-node`: controls the process of the local node.
 
-use haltgate_local_node::background_node;
 use haltgate_connection::local_node;
-use haltgate_terminal::{output, CliError};
+use haltgate_local_node::background_node;
+use haltgate_terminal::{CliError, output};
 
 use crate::args::{LocalNode, Output};
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use haltgate_coding_agents::setup::{McpCatalog, pin_file};
 use haltgate_mcp::pins::{Pin, PinError};
+use haltgate_terminal::CliError;
 use haltgate_terminal::output::outln;
 use serde_json::{Value, json};
-use haltgate_terminal::CliError;
 
 use crate::args::Output;
 

@@ -2,10 +2,10 @@
 
 use haltgate_client::request_id;
 use haltgate_decision::hex;
-use haltgate_terminal::output::{self, outln};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use serde_json::{Value, json};
 use haltgate_terminal::CliError;
+use haltgate_terminal::output::{self, outln};
+use serde_json::{Value, json};
 
 use crate::args::{Arguments, EraseArguments, Output, ShowArguments};
 use crate::lookup::{self, Among};

@@ -2,8 +2,8 @@
 
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_terminal::{output, CliError};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_terminal::{CliError, output};
 use serde_json::json;
 
 use crate::args::{CallAction, Output, SessionArgs};

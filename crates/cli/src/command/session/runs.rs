@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_terminal::{output, CliError};
 use haltgate_conversions::admin::run::stops;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::rpc::Unary;
+use haltgate_terminal::{CliError, output};
 use serde_json::{Value, json};
 use tonic::Code;
 

@@ -6,8 +6,8 @@
 
 use std::path::{Path, PathBuf};
 
-use haltgate_decision::Digest;
 use haltgate_connection::agent_connection::variable;
+use haltgate_decision::Digest;
 use serde_json::{Value, json};
 use toml_edit::{DocumentMut, Item, Table};
 

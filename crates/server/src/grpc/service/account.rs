@@ -6,21 +6,21 @@
 use std::sync::Arc;
 
 use haltgate_audit::Kind;
+use haltgate_conversions::admin::{self, account};
+use haltgate_conversions::agent::session::{self, DetailLevel};
+use haltgate_conversions::audit_search::{Filter, FindSessions, Search};
 use haltgate_decision::{DurationNs, SessionId, SessionKey, Verdict};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::agent::nanoseconds;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::proto::haltgate::audit::v1::AuditSession;
+use haltgate_protocol::proto::shackle::v1::AuditEntry;
 use haltgate_search::{AuditIndex, IndexError};
 use haltgate_state_machine::command::SignOut;
 use haltgate_state_machine::query::{self, Page};
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::row::user::User;
 use haltgate_store::StateReader;
-use haltgate_protocol::RpcError;
-use haltgate_conversions::admin::{self, account};
-use haltgate_protocol::agent::nanoseconds;
-use haltgate_conversions::agent::session::{self, DetailLevel};
-use haltgate_conversions::audit_search::{Filter, FindSessions, Search};
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::proto::haltgate::audit::v1::AuditSession;
-use haltgate_protocol::proto::shackle::v1::AuditEntry;
 
 use super::audit::{index_problem, query_index};
 use super::{credentials, usage};

@@ -11,17 +11,17 @@ mod multiplex;
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_pipeline::request::{self, ReportedModel};
-use haltgate_state_machine::command::{PostExec, Register, RenewHolds};
-use haltgate_state_machine::reply::Registered;
-use haltgate_state_machine::row::{HaltMode, Read as _};
-use haltgate_state_machine::query;
-use haltgate_store::StateView;
-use haltgate_protocol::RpcError;
 use haltgate_conversions::agent::report::{self, ParsedReport, PriceDetails};
 use haltgate_conversions::agent::session::DetailLevel;
-use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_conversions::session_not_found;
+use haltgate_pipeline::request::{self, ReportedModel};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_state_machine::command::{PostExec, Register, RenewHolds};
+use haltgate_state_machine::query;
+use haltgate_state_machine::reply::Registered;
+use haltgate_state_machine::row::{HaltMode, Read as _};
+use haltgate_store::StateView;
 
 pub use self::multiplex::multiplex;
 use crate::auth::admission::RequestContext;
@@ -62,7 +62,8 @@ pub async fn register(
         None => false,
     };
     if has_personal_key {
-        let session_key = haltgate_protocol::agent::proxy::identity_session_key(&message.session_key).to_owned();
+        let session_key =
+            haltgate_protocol::agent::proxy::identity_session_key(&message.session_key).to_owned();
         message.session_key = session_key;
     }
     let (register, protocol) = haltgate_conversions::agent::register(&message, principal)?;
@@ -231,7 +232,10 @@ pub async fn get_session_state(
     };
     let found = found.ok_or_else(session_not_found)?;
     state.admission.check_may_act_on(ctx, &id, &found.session)?;
-    Ok(haltgate_conversions::agent::session::state(&found, DetailLevel::Full))
+    Ok(haltgate_conversions::agent::session::state(
+        &found,
+        DetailLevel::Full,
+    ))
 }
 
 pub async fn list_balances(

@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_cluster::Node;
+use haltgate_conversions::admin::answer;
+use haltgate_conversions::admin::approval::{self, ApprovalParams};
+use haltgate_conversions::pagination::organization_page;
 use haltgate_decision::params::secret::MarkedParams;
 use haltgate_decision::{ApprovalId, Digest};
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::rpc::Rpc;
+use haltgate_protocol::{Code, RpcError};
 use haltgate_state_machine::command::{ApprovalDecision, Decide, Principal, RevealSecrets};
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::{Approval, ApprovalStatus, Erasure, Read as _};
 use haltgate_store::ParamsKind;
-use haltgate_conversions::admin::answer;
-use haltgate_conversions::admin::approval::{self, ApprovalParams};
-use haltgate_conversions::pagination::organization_page;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::rpc::Rpc;
-use haltgate_protocol::{Code, RpcError};
 use tonic::Status;
 
 use crate::auth::admission::RequestContext;

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use haltgate_cluster::NewRecord;
+use haltgate_conversions::admin::recorded_arguments;
+use haltgate_conversions::session_not_found;
 use haltgate_decision::{OrganizationId, SessionId, Timestamp};
 use haltgate_pipeline::recording::redact_inputs;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::agent::marked_params;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_state_machine::command::{ApprovalDecision, Decide, ViewArguments, ViewedCalls};
 use haltgate_state_machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall, Stage};
 use haltgate_state_machine::row::{Erasure, Read as _, RecordArguments};
 use haltgate_state_machine::{GuardPath, Scope};
-use haltgate_protocol::RpcError;
-use haltgate_conversions::admin::recorded_arguments;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_conversions::session_not_found;
-use haltgate_protocol::agent::marked_params;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::scope_target;

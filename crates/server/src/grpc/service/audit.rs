@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 
 use haltgate_audit::{Checkpoint, Entry, Frontier, Seal, canonical_encoding};
 use haltgate_cluster::AuditLogError;
+use haltgate_conversions::refusal_error;
 use haltgate_decision::OrganizationId;
-use haltgate_state_machine::row::Read as _;
 use haltgate_protocol::audit::Range;
 use haltgate_protocol::proto::haltgate::audit::v1 as proto;
 use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
 use haltgate_protocol::{Code, RpcError};
+use haltgate_state_machine::Refusal;
+use haltgate_state_machine::row::Read as _;
 use tokio::sync::Mutex;
 use tonic::Status;
-use haltgate_conversions::refusal_error;
-use haltgate_state_machine::Refusal;
 
 pub use self::search::{count_denials, find_sessions, index_problem, query as query_index, search};
 use crate::auth::admission::RequestContext;
@@ -363,7 +363,8 @@ impl AuditStream {
         }
         for entry in entries {
             if is_visible(&entry, self.organization_filter.as_ref()) {
-                let message = haltgate_protocol::audit::entry_message(&entry, signatures.get(&entry.sequence));
+                let message =
+                    haltgate_protocol::audit::entry_message(&entry, signatures.get(&entry.sequence));
                 self.send(Item::Entry(message)).await?;
             }
             self.next = entry.sequence.saturating_add(1);

@@ -4,7 +4,12 @@ mod warnings;
 
 use std::sync::Arc;
 
+use haltgate_conversions::admin::budget as wire;
+use haltgate_conversions::refusal_error;
 use haltgate_decision::{Attribute, OrganizationId, Timestamp};
+use haltgate_protocol::admin::budget::unmatched_warning;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::{RpcError, ValidationError};
 use haltgate_state_machine::budget::canonical_model;
 use haltgate_state_machine::command::{BalanceSelector, BudgetAction, ChangeBudget};
 use haltgate_state_machine::refusal::NotFoundError;
@@ -12,11 +17,6 @@ use haltgate_state_machine::reply::CommitPosition;
 use haltgate_state_machine::row::{BudgetTarget, Fault, Read as _, SharedBudget};
 use haltgate_state_machine::{ScopeId, query};
 use haltgate_store::StateView;
-use haltgate_conversions::admin::budget as wire;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::{RpcError, ValidationError};
-use haltgate_conversions::refusal_error;
-use haltgate_protocol::admin::budget::unmatched_warning;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac;

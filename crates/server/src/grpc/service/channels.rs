@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use haltgate_conversions::admin::channel;
+use haltgate_conversions::pagination;
+use haltgate_conversions::refusal_error;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_state_machine::command::ChannelAction;
 use haltgate_state_machine::row::channel::ChannelId;
 use haltgate_state_machine::row::refusal::{AccessError, NotFoundError};
 use haltgate_state_machine::row::{Read as _, StoredChannel};
 use haltgate_state_machine::{Refusal, query};
-use haltgate_conversions::admin::channel;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::RpcError;
-use haltgate_conversions::pagination;
-use haltgate_conversions::refusal_error;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::scope_target;
@@ -31,7 +31,10 @@ pub async fn set(
     {
         state.notifier.check(destination)?;
     }
-    let new = command.action.apply_to(&command.id, old.as_ref()).map_err(refusal_error)?;
+    let new = command
+        .action
+        .apply_to(&command.id, old.as_ref())
+        .map_err(refusal_error)?;
     let log_index = match message.dry_run {
         true => 0,
         false => state.propose(ctx, command).await?.log_index,

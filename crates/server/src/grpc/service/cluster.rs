@@ -9,17 +9,17 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use haltgate_cluster::{BootstrapConfig, Force, MemberStatus, Node, Role, Unavailable};
+use haltgate_conversions::{admin, refusal_error};
+use haltgate_decision::identity::Identity;
 use haltgate_pipeline::prices::PriceTable;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::{Code, RpcError, ValidationError};
+use haltgate_state_machine::Refusal;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::Read as _;
 use haltgate_store::Member;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::{Code, RpcError, ValidationError};
-use haltgate_conversions::{admin, refusal_error};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use haltgate_state_machine::Refusal;
-use haltgate_decision::identity::Identity;
 
 use crate::auth::admission::RequestContext;
 use crate::config::{Config, ConfigError};

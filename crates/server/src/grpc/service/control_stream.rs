@@ -7,17 +7,17 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_limits::Permit;
-use haltgate_decision::SessionId;
-use haltgate_pipeline::control::SessionControlState;
-use haltgate_state_machine::row::{Fault, Read as _, Session};
-use haltgate_store::StateView;
-use haltgate_protocol::agent::WATCHED_SESSIONS_MAX;
 use haltgate_conversions::agent::session_id;
+use haltgate_conversions::session_not_found;
+use haltgate_decision::SessionId;
+use haltgate_limits::Permit;
+use haltgate_pipeline::control::SessionControlState;
+use haltgate_protocol::agent::WATCHED_SESSIONS_MAX;
 use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::{Code, RpcError, ValidationError};
+use haltgate_state_machine::row::{Fault, Read as _, Session};
+use haltgate_store::StateView;
 use tonic::Status;
-use haltgate_conversions::session_not_found;
 
 use crate::auth::admission::RequestContext;
 use crate::grpc::service::{ResponseStream, Sender, send, spawn_stream};

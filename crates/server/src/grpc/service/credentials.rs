@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use haltgate_state_machine::command::{Principal, EndConsole, OpenConsole};
-use haltgate_decision::{CredentialId, Timestamp};
-use haltgate_state_machine::query;
 use haltgate_conversions::admin;
 use haltgate_conversions::pagination::organization_page;
+use haltgate_decision::identity::Identity;
+use haltgate_decision::{CredentialId, Timestamp};
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::{Code, RpcError, ValidationError};
-use haltgate_decision::identity::Identity;
+use haltgate_state_machine::command::{EndConsole, OpenConsole, Principal};
+use haltgate_state_machine::query;
 
 use crate::auth::admission::RequestContext;
 use crate::identity::bearer_credential::{ApiKey, ConsoleToken};

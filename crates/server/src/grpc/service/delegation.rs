@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use haltgate_conversions::session_not_found;
 use haltgate_decision::{DurationNs, SessionId, Timestamp};
+use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_protocol::{RpcError, ValidationError};
 use haltgate_state_machine::command::Principal;
+use haltgate_state_machine::query;
 use haltgate_state_machine::reply::{CommitPosition, Registered};
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::row::delegation::credential_id;
-use haltgate_state_machine::query;
 use haltgate_store::StateView;
-use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_protocol::{RpcError, ValidationError};
-use haltgate_conversions::session_not_found;
 
 use crate::auth::admission::RequestContext;
 use crate::identity::bearer_credential::ApiKey;

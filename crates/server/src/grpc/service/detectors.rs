@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use haltgate_conversions::admin::detector;
+use haltgate_conversions::scope::parse_scope;
+use haltgate_conversions::session_not_found;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_state_machine::command::CheckIn;
 use haltgate_state_machine::row::{CheckInRequirement, Read as _};
 use haltgate_state_machine::{Scope, query};
-use haltgate_protocol::RpcError;
-use haltgate_conversions::admin::detector;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_conversions::scope::parse_scope;
-use haltgate_conversions::session_not_found;
 
 use super::halts::confirm_engaged;
 use crate::auth::admission::RequestContext;

@@ -7,21 +7,21 @@ mod simulate;
 
 use std::sync::Arc;
 
+use haltgate_conversions::admin::dry_run::{self, CheckResult, Subject};
+use haltgate_conversions::admin::{self, effective_guard, guard_bundle};
+use haltgate_conversions::agent::ParsedPreExec;
+use haltgate_conversions::pagination::page;
+use haltgate_conversions::refusal_error;
+use haltgate_conversions::session_not_found;
 use haltgate_decision::{NanoUsd, SessionId};
 use haltgate_pipeline::evaluate;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::{Code, RpcError};
 use haltgate_state_machine::command::{PreExec, Principal, PutGuard, Register};
 use haltgate_state_machine::guard::evaluate::RuleEvaluation;
 use haltgate_state_machine::row::{Read as _, Rows};
 use haltgate_state_machine::{Guard, GuardPath, GuardScope, Overlay, lint_warnings, query};
 use haltgate_store::StateView;
-use haltgate_conversions::admin::dry_run::{self, CheckResult, Subject};
-use haltgate_conversions::admin::{self, effective_guard, guard_bundle};
-use haltgate_conversions::refusal_error;
-use haltgate_conversions::agent::ParsedPreExec;
-use haltgate_conversions::pagination::page;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::{Code, RpcError};
-use haltgate_conversions::session_not_found;
 
 pub use self::simulate::simulate;
 use crate::auth::admission::RequestContext;
@@ -174,7 +174,9 @@ pub async fn get(
         let path = GuardPath::for_scope(view, &scope, named.as_ref())?;
         let guard = proto::Guard {
             scope: scope.to_string(),
-            config: Some(haltgate_conversions::guard_config::effective_config(path.effective())),
+            config: Some(haltgate_conversions::guard_config::effective_config(
+                path.effective(),
+            )),
             source: String::new(),
         };
         Ok(Ok((Some(guard), Some(path))))
@@ -263,7 +265,9 @@ fn evaluate_check(
 ) -> Result<CheckResult, RpcError> {
     let log_index = log_index(view);
     let mut overlay = Overlay::over(view);
-    query::overlay_guards(&mut overlay, drafts).map_err(storage_error)?.map_err(refusal_error)?;
+    query::overlay_guards(&mut overlay, drafts)
+        .map_err(storage_error)?
+        .map_err(refusal_error)?;
     // Find the session, or open a temporary one, and check that the caller may access it.
     let id = subject_session(&mut overlay, subject, log_index.saturating_add(1))?;
     let session = overlay.session(&id).map_err(storage_error)?;

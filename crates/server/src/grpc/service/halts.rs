@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use haltgate_cluster::{MemberReport, Node};
+use haltgate_conversions::admin;
+use haltgate_conversions::pagination::page;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::agent::VERDICT_AGE_MAX;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_state_machine::reply::HaltReply;
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::{Scope, query};
-use haltgate_protocol::agent::VERDICT_AGE_MAX;
-use haltgate_conversions::pagination::page;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::RpcError;
-use haltgate_conversions::admin;
 
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;

@@ -9,15 +9,15 @@
 
 use std::sync::Arc;
 
+use haltgate_conversions::admin;
+use haltgate_conversions::pagination::page;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::{Code, RpcError};
 use haltgate_state_machine::command::SetRevocation;
 use haltgate_state_machine::query;
 use haltgate_state_machine::reply::CommitPosition;
 use haltgate_state_machine::row::Read as _;
 use haltgate_store::StateView;
-use haltgate_conversions::admin;
-use haltgate_conversions::pagination::page;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::grpc::service::cluster::list_members;

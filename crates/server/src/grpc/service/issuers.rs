@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use haltgate_state_machine::query;
-use haltgate_protocol::RpcError;
 use haltgate_conversions::admin::issuer;
+use haltgate_protocol::RpcError;
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_state_machine::query;
 
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;

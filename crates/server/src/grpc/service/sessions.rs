@@ -6,17 +6,17 @@
 
 use std::sync::Arc;
 
+use haltgate_conversions::admin::{self, SessionCommand};
+use haltgate_conversions::agent;
+use haltgate_conversions::agent::session::DetailLevel;
+use haltgate_conversions::pagination::page;
+use haltgate_conversions::scope::owner_scope;
+use haltgate_conversions::session_not_found;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_state_machine::command::SessionAction;
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::{Scope, query};
-use haltgate_conversions::admin::{self, SessionCommand};
-use haltgate_conversions::agent::session::DetailLevel;
-use haltgate_conversions::pagination::page;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_conversions::scope::owner_scope;
-use haltgate_protocol::RpcError;
-use haltgate_conversions::agent;
-use haltgate_conversions::session_not_found;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac;
@@ -143,7 +143,10 @@ pub async fn get(
         .read_local(|view| query::balances_of_session(view, &found.id, state.cluster.now()))?;
     Ok(proto::SessionsGetResponse {
         balances: balances.iter().map(admin::budget::balance).collect(),
-        session: Some(haltgate_conversions::agent::session::state(&found, DetailLevel::Full)),
+        session: Some(haltgate_conversions::agent::session::state(
+            &found,
+            DetailLevel::Full,
+        )),
         log_index,
     })
 }

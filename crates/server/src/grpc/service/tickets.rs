@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use haltgate_audit::Ticket;
-use haltgate_state_machine::row::Read as _;
+use haltgate_conversions::session_not_found;
 use haltgate_protocol::RpcError;
 use haltgate_protocol::proto::shackle::v1 as proto;
-use haltgate_conversions::session_not_found;
+use haltgate_state_machine::row::Read as _;
 
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;
@@ -95,5 +95,7 @@ async fn verify_ticket(
     // The ticket may have been signed by a new node, and this node may not have applied the
     // registration of that node's key yet.
     let (ring, chain_id) = access.read(ctx, keys).await?;
-    Ok(haltgate_conversions::agent::ticket::ticket(bytes, &chain_id, &ring)?)
+    Ok(haltgate_conversions::agent::ticket::ticket(
+        bytes, &chain_id, &ring,
+    )?)
 }

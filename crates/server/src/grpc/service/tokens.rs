@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use haltgate_state_machine::query;
 use haltgate_conversions::admin::service_token;
+use haltgate_decision::identity::Identity;
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::{Code, RpcError, ValidationError};
-use haltgate_decision::identity::Identity;
+use haltgate_state_machine::query;
 
 use crate::auth::admission::RequestContext;
 use crate::identity::bearer_credential::ServiceToken;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use haltgate_conversions::admin::usage;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::Read as _;
 use haltgate_store::StateView;
-use haltgate_protocol::RpcError;
-use haltgate_conversions::admin::usage;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::Target;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use haltgate_conversions::admin::approval;
 use haltgate_decision::{ApprovalId, SessionId};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::Read as _;
-use haltgate_protocol::RpcError;
-use haltgate_conversions::admin::approval;
-use haltgate_protocol::proto::shackle::v1 as proto;
 use tonic::Status;
 
 use crate::auth::admission::RequestContext;

@@ -11,9 +11,9 @@
 
 use haltgate_audit::entry::delegation_reason;
 use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::identity::AgentPattern;
 use haltgate_decision::tool_catalog::LEVEL_MAX;
 use haltgate_decision::{CredentialId, Digest, NanoUsd, Reason, SessionId, Timestamp, ToolName};
-use haltgate_decision::identity::AgentPattern;
 
 use super::{check_capacity, new_session_id};
 use crate::apply_context::{ApplyContext, ApplyResult};

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, Reason, SessionId, ToolName};
-use haltgate_state_machine::command::{ControlSession, Init, PostExec, PreExec, Principal, Register, Request, SessionAction};
 use haltgate_decision::identity::AgentPattern;
+use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, Reason, SessionId, ToolName};
+use haltgate_state_machine::command::{
+    ControlSession, Init, PostExec, PreExec, Principal, Register, Request, SessionAction,
+};
 use haltgate_state_machine::row::{Key, Row};
 use haltgate_state_machine::{Command, Guard, Refusal, Reply};
 

@@ -1,8 +1,8 @@
 //! Tests the syntax of scope names, and which organizations and agents a principal may act for.
 
+use haltgate_decision::identity::AgentPattern;
 use haltgate_decision::{AgentId, OrganizationId};
 use haltgate_state_machine::command::Principal;
-use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::{GuardScope, Scope, ScopeId};
 
 #[test]

@@ -4,9 +4,9 @@
 //! `Reason::WithinThresholds` is the reason for an ordinary ALLOW.
 
 use haltgate_decision::{Digest, DurationNs, NanoUsd, Reason, ToolName};
-use haltgate_state_machine::{Owner, BudgetScope, Command, Guard, GuardScope, Refusal, Reply, Window};
 use haltgate_state_machine::command::{Engage, PreExec, PutGuard, Register, SessionAction};
 use haltgate_state_machine::row::{Key, Row};
+use haltgate_state_machine::{BudgetScope, Command, Guard, GuardScope, Owner, Refusal, Reply, Window};
 
 use super::fixture::{World, control_session, register, request, root};
 use crate::log_batches::{batch, run};

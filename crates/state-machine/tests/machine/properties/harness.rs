@@ -159,13 +159,7 @@ impl Harness {
                 (Key::Balance(BalanceId::Scope(ScopeId::Session(_))) | Key::Halt(Scope::Session(_)), _)
                 | (Key::Session(_) | Key::SessionIndex(..) | Key::Call(..) | Key::Hold(..), _)
                 | (Key::Nonces(..) | Key::Request(..) | Key::Timer(..) | Key::ScopeState(_), _)
-                | (
-                    Key::Run(_)
-                    | Key::RunIndex(_)
-                    | Key::Halt(Scope::Run(_))
-                    | Key::PendingAction(_),
-                    _,
-                )
+                | (Key::Run(_) | Key::RunIndex(_) | Key::Halt(Scope::Run(_)) | Key::PendingAction(_), _)
                 | (Key::CurrentUsage(..) | Key::UsagePeriod(..) | Key::TrackedCalls(..), _)
                 | (Key::ExpiringNonce(..) | Key::PrunedCall(..) | Key::AllowedCall(_), _)
                 | (Key::Approval(_) | Key::ApprovalIndex(..), _) => {

@@ -6,9 +6,15 @@
 use std::collections::BTreeMap;
 
 use haltgate_decision::breaker::session_limits::Rate;
-use haltgate_decision::{AgentId, ApprovalId, Breakers, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, GuardId, Loops, ToolName};
-use haltgate_state_machine::command::{ApprovalDecision, BudgetAction, ControlSession, Decide, Engage, Init, PostExec, PreExec, Principal, PutGuard, Register, Request, RuleFacts, SessionAction};
 use haltgate_decision::identity::AgentPattern;
+use haltgate_decision::{
+    AgentId, ApprovalId, Breakers, Digest, DurationNs, GuardId, Loops, NanoUsd, OrganizationId, SessionId,
+    ToolName,
+};
+use haltgate_state_machine::command::{
+    ApprovalDecision, BudgetAction, ControlSession, Decide, Engage, Init, PostExec, PreExec, Principal,
+    PutGuard, Register, Request, RuleFacts, SessionAction,
+};
 use haltgate_state_machine::reply::{Reply, VerdictReply};
 use haltgate_state_machine::row::{HaltMode, Key, Row, Session};
 use haltgate_state_machine::{Command, Guard, GuardPath, GuardScope, PauseScope, TripPolicy, Window};

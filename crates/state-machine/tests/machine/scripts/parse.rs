@@ -11,12 +11,12 @@ use haltgate_audit::Signer;
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::breaker::settings_and_detectors::ErrorRate;
 use haltgate_decision::facts::Mode;
+use haltgate_decision::identity::AgentPattern;
 use haltgate_decision::{
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Loops, OrganizationId, Pattern, PerBillion, RequestId,
-    Rule, RuleId, ToolPattern, policy,
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Loops, OrganizationId, Pattern, PerBillion,
+    RequestId, Rule, RuleId, ToolPattern, policy,
 };
 use haltgate_state_machine::command::{Principal, Request};
-use haltgate_decision::identity::AgentPattern;
 use haltgate_state_machine::row::outcome::UnresolvedPolicy;
 use haltgate_state_machine::row::price::{ModelPrice, TokenPrice, ToolPrice};
 use haltgate_state_machine::{

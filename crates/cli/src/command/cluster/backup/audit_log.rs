@@ -5,17 +5,17 @@
 
 use std::collections::VecDeque;
 
-use haltgate_audit::{ChainHead, Entry, chain};
-use haltgate_client::remote::Remote;
-use haltgate_store::Backup;
 use haltgate_archive::{EntryRange, ObjectStorage, Segment};
-use haltgate_terminal::progress;
+use haltgate_audit::{ChainHead, Entry, chain};
+use haltgate_audit_tools::ToolError;
+use haltgate_audit_tools::archive::{ArchiveReader, Record, segment_ranges};
+use haltgate_audit_tools::backup_catalog::Manifest;
+use haltgate_audit_tools::stream::next_entry;
+use haltgate_client::remote::Remote;
 use haltgate_protocol::proto::haltgate::audit::v1 as proto;
 use haltgate_protocol::proto::haltgate::audit::v1::audit_stream_response::Item;
-use haltgate_audit_tools::backup_catalog::Manifest;
-use haltgate_audit_tools::archive::{ArchiveReader, Record, segment_ranges};
-use haltgate_audit_tools::ToolError;
-use haltgate_audit_tools::stream::next_entry;
+use haltgate_store::Backup;
+use haltgate_terminal::progress;
 
 /// The result of copying the audit log.
 #[derive(Debug)]

@@ -11,15 +11,15 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::SystemTime;
 
-use haltgate_audit_tools::ToolError;
-use haltgate_client::remote::Remote;
-use haltgate_store::Backup;
 use haltgate_archive::{Location, ObjectStorage};
-use haltgate_terminal::{output, progress, CliError};
+use haltgate_audit_tools::ToolError;
+use haltgate_audit_tools::backup_catalog::{BackupCatalog, Manifest};
+use haltgate_client::remote::Remote;
 use haltgate_protocol::audit_export::EntryLine;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_store::Backup;
+use haltgate_terminal::{CliError, output, progress};
 use tempfile::NamedTempFile;
-use haltgate_audit_tools::backup_catalog::{BackupCatalog, Manifest};
 
 use super::audit_log;
 use crate::args;
@@ -45,7 +45,8 @@ pub enum LogAction {
 /// Stores a new backup, and deletes the expired ones. The caller must first set a umask that keeps
 /// the new files private.
 pub async fn create(remote: &Remote, args: &args::Backup) -> Result<RestorableBackup, CliError> {
-    let catalog = BackupCatalog::open(ObjectStorage::create(&args.location).map_err(ToolError::from)?).await?;
+    let catalog =
+        BackupCatalog::open(ObjectStorage::create(&args.location).map_err(ToolError::from)?).await?;
     let earlier = catalog.manifests().await;
     let name = new_name(&earlier)?;
     let mut file = catalog.temp_file()?;
@@ -58,14 +59,22 @@ pub async fn create(remote: &Remote, args: &args::Backup) -> Result<RestorableBa
         .last()
         .filter(|_| own.is_empty() && !backup.is_restored_cluster)
     {
-        return Err(CliError::usage(format!("{} contains the backups of the cluster {}, but this is the cluster {chain_id}", args.location, other.chain_id)).with_hint("give each cluster its own directory or prefix"));
+        return Err(CliError::usage(format!(
+            "{} contains the backups of the cluster {}, but this is the cluster {chain_id}",
+            args.location, other.chain_id
+        ))
+        .with_hint("give each cluster its own directory or prefix"));
     }
     // Only a backup with `--local` can be older than the previous one.
     if let Some(newer) = own
         .last()
         .filter(|last| last.head_sequence > backup.head.sequence)
     {
-        return Err(CliError::failure(format!("this node's state is older than the backup {} in {}", newer.name, args.location)).with_hint("restore that backup, or choose another location"));
+        return Err(CliError::failure(format!(
+            "this node's state is older than the backup {} in {}",
+            newer.name, args.location
+        ))
+        .with_hint("restore that backup, or choose another location"));
     }
     let mut manifest = Manifest {
         name,
@@ -115,7 +124,11 @@ fn new_name(earlier: &[Manifest]) -> Result<String, CliError> {
         .to_string()
         .replace(':', "");
     match earlier.last() {
-        Some(newest) if newest.name >= name => Err(CliError::failure(format!("the backup {} is dated in the future, so a restore would prefer it to a new backup", newest.name)).with_hint("correct this machine's clock, or move that backup's two files elsewhere")),
+        Some(newest) if newest.name >= name => Err(CliError::failure(format!(
+            "the backup {} is dated in the future, so a restore would prefer it to a new backup",
+            newest.name
+        ))
+        .with_hint("correct this machine's clock, or move that backup's two files elsewhere")),
         Some(_) | None => Ok(name),
     }
 }
@@ -150,7 +163,12 @@ pub async fn open(args: &args::Restore) -> Result<RestorableBackup, CliError> {
         warn_about_other_clusters(&catalog, &manifest).await;
     }
     let (path, temp_file) = catalog.state_file(&manifest.name).await?;
-    let state = open_state(&path).map_err(|error| error.with_hint(format!("select a backup other than {} with --backup", manifest.name)))?;
+    let state = open_state(&path).map_err(|error| {
+        error.with_hint(format!(
+            "select a backup other than {} with --backup",
+            manifest.name
+        ))
+    })?;
     let log_action = verify(args, &catalog.storage, &state, &manifest).await?;
     Ok(RestorableBackup {
         state,
@@ -181,19 +199,26 @@ async fn verify(
 ) -> Result<LogAction, CliError> {
     let (name, digest, head) = (&manifest.name, manifest.digest(), &backup.head);
     if args.digest.is_some_and(|expected| expected != digest) {
-        return Err(CliError::failure(format!("the digest of the backup {name} is {digest}, which does not match --digest")));
+        return Err(CliError::failure(format!(
+            "the digest of the backup {name} is {digest}, which does not match --digest"
+        )));
     }
     if manifest.state_digest != backup.digest().to_string()
         || manifest.chain_id != head.chain_id
         || manifest.head_sequence != head.sequence
     {
-        return Err(CliError::failure(format!("the state of the backup {name} does not match its manifest")).with_hint("select another backup with --backup"));
+        return Err(CliError::failure(format!(
+            "the state of the backup {name} does not match its manifest"
+        ))
+        .with_hint("select another backup with --backup"));
     }
     let Some(first) = manifest.first_sequence.filter(|_| !args.state_only) else {
         return Ok(LogAction::Skipped);
     };
     let verified = audit_log::verify(storage, backup, manifest, first).await;
-    verified
-        .map(|()| LogAction::Verified)
-        .map_err(|error| CliError::from(error).context(format!("cannot verify the audit log of the backup {name}")).with_hint("the state is intact, so you can restore it with --state-only"))
+    verified.map(|()| LogAction::Verified).map_err(|error| {
+        CliError::from(error)
+            .context(format!("cannot verify the audit log of the backup {name}"))
+            .with_hint("the state is intact, so you can restore it with --state-only")
+    })
 }

@@ -1,9 +1,9 @@
 //! Prints what is blocked now, with the command that lifts each block.
 
-use haltgate_terminal::output::{self, outln};
-use haltgate_protocol::proto::haltgate::admin::v1::{Block, SessionsListBlockedResponse};
-use serde_json::{Value, json};
 use haltgate_protocol::admin::block_title;
+use haltgate_protocol::proto::haltgate::admin::v1::{Block, SessionsListBlockedResponse};
+use haltgate_terminal::output::{self, outln};
+use serde_json::{Value, json};
 
 use crate::command::context::program;
 

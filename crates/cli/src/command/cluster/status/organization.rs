@@ -4,11 +4,11 @@
 //! the organization, using only the lists that each of its roles may read.
 
 use haltgate_client::remote::Remote;
-use haltgate_terminal::output::{self, Style, outln};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1::{ApprovalStatus, SessionStatus};
-use serde_json::json;
 use haltgate_terminal::CliError;
+use haltgate_terminal::output::{self, Style, outln};
+use serde_json::json;
 
 use super::blocked;
 use crate::args::Output;

@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use haltgate_conversions::audit_search;
 use haltgate_decision::OrganizationId;
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::audit::v1 as proto;
+use haltgate_protocol::rpc::Rpc;
 use haltgate_search::{AuditIndex, IndexError};
 use haltgate_state_machine::row::Read as _;
 use haltgate_store::StateReader;
-use haltgate_protocol::proto::haltgate::audit::v1 as proto;
-use haltgate_protocol::rpc::Rpc;
-use haltgate_protocol::RpcError;
-use haltgate_conversions::audit_search;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::{self, Target};

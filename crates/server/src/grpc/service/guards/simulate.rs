@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use haltgate_audit::{Entry, Kind};
+use haltgate_conversions::admin::policy_simulation;
+use haltgate_conversions::refusal_error;
 use haltgate_decision::{CredentialId, OrganizationId};
 use haltgate_pipeline::argument_rules::Surroundings;
 use haltgate_policy_sim::{PolicySimulator, Tally};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::proto::haltgate::admin::v1 as proto;
+use haltgate_protocol::rpc::Rpc;
 use haltgate_search::{IndexError, SimulationEntries};
 use haltgate_state_machine::command::{PutGuard, ViewArguments};
 use haltgate_state_machine::query::{self, Page};
 use haltgate_state_machine::row::{Credential, Fault, Key, Read as _};
 use haltgate_state_machine::{Overlay, Owner, Refusal};
 use haltgate_store::{RECORDS_PER_BATCH, StateView};
-use haltgate_protocol::RpcError;
-use haltgate_conversions::admin::policy_simulation;
-use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::rpc::Rpc;
-use haltgate_conversions::refusal_error;
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::{self, Target};
@@ -48,7 +48,11 @@ pub async fn simulate(
     .await;
     let permit =
         permit.map_err(|_| RpcError::unavailable("the node is running another simulation; try again"))?;
-    let simulator = state.cluster.read(ctx, |view| simulator(view, &put)).await?.map_err(refusal_error)?;
+    let simulator = state
+        .cluster
+        .read(ctx, |view| simulator(view, &put))
+        .await?
+        .map_err(refusal_error)?;
     state
         .indexer
         .wait_for(state.node.progress().head_sequence, ctx.time_left() / 4)
