@@ -5,7 +5,7 @@
 //! RocksDB, so the audit tools can read the files without a node. Nodes and witnesses also share
 //! the [`key_file`] with which they sign the log.
 //!
-//! When to archive belongs in `cluster`, and the verification of signatures in `audit`.
+//! `cluster` decides when to archive, and `audit` verifies signatures.
 
 #![deny(missing_docs)]
 

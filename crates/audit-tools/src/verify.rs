@@ -309,8 +309,8 @@ struct ExportChecker {
     replayer: Option<Replayer>,
     /// Collects the entries for a compliance report. By default, it has no queries.
     evidence: Collector,
-    /// The first entry whose detail belongs to another kind. It is reported late, because an altered
-    /// entry also fails other checks.
+    /// The first entry whose detail does not match its kind. It is reported last, because an
+    /// altered entry also fails more specific checks.
     wrong_detail: Option<u64>,
     restores: RestoreLinks,
     /// The number of lines that have been read.

@@ -58,7 +58,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Proxy(args) => Box::pin(proxy::run(args)).await,
         Command::Sidecar(args) => Box::pin(sidecar::run(args)).await,
         Command::Guard(GuardCommand::Manage(command)) => guard::run(command, output).await,
-        Command::Guard(GuardCommand::Evaluate(command)) => policy::run(command, output).await,
+        Command::Guard(GuardCommand::Try(command)) => policy::run(command, output).await,
         Command::Check(args) => policy::check_text::run(&args, output),
         Command::Budget(BudgetCommand::Budget(command)) => budget::run(command, output).await,
         Command::Apply(args) => Box::pin(configuration::apply(args, output)).await,

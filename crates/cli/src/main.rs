@@ -6,7 +6,7 @@
 //!
 //! Arguments, requests and output belong here. A program that the binary runs belongs in its own
 //! crate, such as `server`, `coding-agents` or `run`. Backups and the start of a Kubernetes node
-//! are here, because they join the server with a crate that must not depend on it.
+//! are here, because they need the server, on which `audit-tools` and `kubernetes` must not depend.
 
 mod args;
 mod command;

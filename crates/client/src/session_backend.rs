@@ -54,7 +54,8 @@ impl Client {
         Ok(GuardedSession::new(backend, session_id, stop))
     }
 
-    /// Returns this client as the source of verdicts for [`OutcomeReport::ask`](haltgate_guarded_call::OutcomeReport::ask).
+    /// Returns this client as the source of verdicts for
+    /// [`OutcomeReport::ask`](haltgate_guarded_call::OutcomeReport::ask).
     pub fn backend(&self) -> Arc<dyn Backend> {
         Arc::new(ClusterBackend {
             client: self.clone(),

@@ -19,7 +19,7 @@ use crate::agent::{AgentRef, RequestMatcher};
 use crate::agents;
 use crate::mcp_servers::Candidates;
 
-/// Returns the test of whether a hook or an MCP proxy of the run evaluates a tool call.
+/// Returns a predicate that tells whether a hook or an MCP proxy already evaluates a tool call.
 pub fn delegation(record: &RunRecord, project_dir: PathBuf) -> Delegation {
     let path = record.path().to_owned();
     std::sync::Arc::new(move |headers, tool| {

@@ -326,7 +326,7 @@ pub fn error_message(code: &str, detail: &str) -> String {
 
 /// Returns the message for the model, or `None` if the call may run.
 ///
-/// A coding agent runs the tool on every positive answer, so a replayed ALLOW is a denial.
+/// A coding agent runs the tool after every ALLOW, so a replayed ALLOW must become a denial.
 pub fn denial_message(response: &Decision) -> Option<String> {
     // Every DENY and HITL has a message, so the default applies only to a replayed ALLOW.
     let message = response.model_message.as_deref().unwrap_or(REPLAYED_MESSAGE);

@@ -8,8 +8,8 @@
 //! | [`process_cluster`] | Three temporary nodes | The demo and the benchmark |
 //! | [`loopback_console`] | The web console | `haltgate console`, `haltgate dev` and the demo |
 //!
-//! The node itself belongs in `server`, and what its clients need in `connection`. Command-line
-//! arguments and the printing of results belong in `cli`.
+//! The node itself belongs in `server`, and the code that connects to it belongs in `connection`.
+//! Command-line arguments and the printing of results belong in `cli`.
 
 #![deny(missing_docs)]
 

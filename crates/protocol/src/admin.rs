@@ -1,4 +1,4 @@
-//! The names and the text for users that clients of the `haltgate.admin.v1` API share.
+//! Names and user-facing messages that the clients of the `haltgate.admin.v1` API share.
 
 pub mod budget;
 pub mod halt_text;

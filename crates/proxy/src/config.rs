@@ -11,7 +11,7 @@ use haltgate_decision::{NanoUsd, OrganizationId};
 use haltgate_model_api::{Cloud, Family, Provider, matches_request};
 use serde::Deserialize;
 
-/// The longest time for which a response may continue without contact to the cluster.
+/// The longest time for which a response may continue without contact with the cluster.
 const OUTAGE_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 /// The names that an upstream cannot have, because they are the first segment of other paths.
 const RESERVED_NAMES: [&str; 6] = ["v1", "v1alpha", "v1beta", "livez", "readyz", "metrics"];
@@ -50,7 +50,7 @@ pub struct Config {
     pub max_request_bytes: usize,
     /// How long open requests may continue after a shutdown has begun.
     pub shutdown_timeout: Duration,
-    /// How long requests that have a hold continue without contact to the cluster.
+    /// How long requests that have a hold continue without contact with the cluster.
     pub stream_outage_timeout: Duration,
     /// The process's limit on open files, from which the limits on connections and requests follow.
     pub open_files: Option<u64>,

@@ -108,7 +108,7 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
             }
         }
     }
-    // Without an API key, a proxy can only finish its own calls and renew its lease.
+    // Without an API key, a proxy can only report its own calls and renew their holds.
     if caller.is_proxy_itself() && !matches!(command, Command::PostExec(_) | Command::RenewHolds(_)) {
         return Err(ctx.permission_denied(caller, AccessError::Cluster));
     }

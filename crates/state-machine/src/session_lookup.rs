@@ -81,16 +81,16 @@ pub(crate) fn new_limits(
     }
 }
 
-/// Returns whether a registration replaces the open session of its run. It does so once the shared
-/// session that it asks for has been permitted.
+/// Returns whether a registration replaces its run's open session with a shared one. This happens
+/// once a guard or an API key permits sharing.
 ///
-/// Ending a session cancels its approvals, so the renewal waits while a call is pending.
-pub(crate) fn needs_renewal(
+/// Ending a session cancels its approvals, so the replacement waits while a call is pending.
+pub(crate) fn becomes_shared(
     rows: &(impl Rows + ?Sized),
     register: &Register,
     session: &Session,
 ) -> Result<bool, Fault> {
-    // A renewal would end the session's descendants, which can take several commands.
+    // A replacement would end the session's descendants, which can take several commands.
     if !register.shared_session
         || session.ended_at.is_some()
         || session.children.is_some()

@@ -4,7 +4,7 @@
 //! describe. Once they have been signed (sealed), `history` moves them to a separate database.
 //! `reader` presents both parts as one log.
 //!
-//! The `archive` crate compresses entries for the history, and keeps them after they are pruned.
+//! The `archive` crate compresses old entries, and stores those that are pruned from this node.
 
 pub(crate) mod history;
 pub(crate) mod reader;

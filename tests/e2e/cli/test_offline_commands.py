@@ -90,16 +90,12 @@ def test_guard_test_charges_the_calls_of_each_session_in_order() -> None:
     assert "budget" in report["calls"][2]["explanation"]
 
 
-def test_guard_test_prints_the_verdicts_that_it_does_not_check(tmp_path: Path) -> None:
-    (tmp_path / "guard.toml").write_text('allowed_tools = ["read"]')
-    for expected, status, passed in ("ALLOW", 0, 1), ("DENY", 1, 0):
-        calls = f'[{{ tool = "read", verdict = "{expected}" }}, {{ tool = "pay" }}]'
-        (tmp_path / "calls.toml").write_text(f'guard = "guard.toml"\ncalls = {calls}')
-        command = [BINARY, "guard", "test", tmp_path / "calls.toml"]
-        result = subprocess.run(command, capture_output=True, text=True, check=False)
-        _, row, summary = result.stdout.splitlines()
-        assert (result.returncode, row.split()[:3]) == (status, ["2", "pay", "DENY"])
-        assert summary == f"{passed} of 1 calls got the expected verdict"
+def test_guard_test_expects_allow_by_default() -> None:
+    calls = [{"tool": "read"}, {"tool": "pay", "verdict": "DENY"}]
+    assert evaluate(calls, allowed_tools=["read"]).returncode == 0
+    result = evaluate([*calls, {"tool": "pay"}], allowed_tools=["read"])
+    (failure,) = json.loads(result.stdout)["failed"]
+    assert result.returncode == 1 and failure.startswith("call 3 (pay): expected ALLOW, got DENY")
 
 
 @pytest.mark.parametrize("cost", ["-1", "lots"])

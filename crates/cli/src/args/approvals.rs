@@ -39,7 +39,7 @@ pub enum Approvals {
     ///
     /// If the call's level requires several approvers, this command records your vote.
     #[command(after_help = examples!["haltgate approvals approve APPROVAL --reason 'checked the invoice'"])]
-    Approve(GrantApproval),
+    Approve(ApproveCall),
     /// Deny the call.
     #[command(after_help = examples!["haltgate approvals reject APPROVAL --reason 'wrong recipient'"])]
     Reject(DecideApproval),
@@ -47,7 +47,7 @@ pub enum Approvals {
     #[command(after_help = examples![r#"haltgate approvals modify APPROVAL --params '{"amount": 50}'"#])]
     Modify {
         #[command(flatten)]
-        grant: GrantApproval,
+        grant: ApproveCall,
         /// Replacement parameters, as a JSON object. A mask such as `"[masked: /token]"` that you
         /// leave in its place keeps the secret value.
         #[arg(long, value_name = "JSON")]
@@ -125,7 +125,7 @@ pub struct DecideApproval {
 }
 
 #[derive(Debug, Args)]
-pub struct GrantApproval {
+pub struct ApproveCall {
     #[command(flatten)]
     pub decide: DecideApproval,
     /// Proceed even if no node has the call's parameters.

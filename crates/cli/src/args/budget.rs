@@ -101,7 +101,7 @@ pub struct BudgetSelection {
 pub struct NamedBudget {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Name or ID of the budget. The ID `budget/NAME` is that of a budget for all organizations.
+    /// Name or ID of the budget. Use `budget/NAME` for one that applies to all organizations.
     /// `show`, `add` and `adjust` also accept a scope such as `session/SESSION`.
     pub name: String,
     #[command(flatten)]

@@ -16,7 +16,7 @@ pub enum GuardCommand {
     #[command(flatten)]
     Manage(Guard),
     #[command(flatten)]
-    Evaluate(EvaluateGuard),
+    Try(TryGuard),
 }
 
 #[derive(Debug, Subcommand)]
@@ -269,7 +269,7 @@ pub struct SetBundle {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum EvaluateGuard {
+pub enum TryGuard {
     /// Show the verdict that the cluster would return for a call, and why.
     ///
     /// Nothing is recorded or charged. This exits with status 0 for ALLOW, 1 for DENY and 3 if the
@@ -289,7 +289,7 @@ pub enum EvaluateGuard {
     /// Run a file of test calls against a guard file, without a cluster.
     ///
     /// This lists each call that gets an unexpected verdict, and exits with status 1 if there are
-    /// any. If a call has no expected verdict, this prints the one that it gets.
+    /// any. A call without a `verdict` must be allowed. `--output json` prints every verdict.
     #[command(after_help = examples!["haltgate guard test calls.toml --guard guard.toml"])]
     Test {
         /// TOML file of `[[calls]]` tables with `tool`, `params`, `verdict` and `reason` keys (see

@@ -21,16 +21,16 @@ use haltgate_protocol::proto::shackle::v1::{PreExecResponse, Verdict};
 use haltgate_terminal::{CliError, ExitStatus, output};
 use serde_json::json;
 
-use crate::args::{CheckPolicy, EvaluateGuard, Output};
+use crate::args::{CheckPolicy, Output, TryGuard};
 use crate::command::guard::display_error;
 use crate::connection::dollars_to_nanos;
 use crate::lookup::{self, Among};
 
-pub async fn run(command: EvaluateGuard, output: Output) -> Result<(), CliError> {
+pub async fn run(command: TryGuard, output: Output) -> Result<(), CliError> {
     match command {
-        EvaluateGuard::Check(args) => check(*args, output).await,
-        EvaluateGuard::Simulate(args) => Box::pin(simulate::run(*args, output)).await,
-        EvaluateGuard::Test { file, guard } => run_test_file::run(&file, guard, output),
+        TryGuard::Check(args) => check(*args, output).await,
+        TryGuard::Simulate(args) => Box::pin(simulate::run(*args, output)).await,
+        TryGuard::Test { file, guard } => run_test_file::run(&file, guard, output),
     }
 }
 

@@ -7,7 +7,8 @@ use haltgate_protocol::RpcError;
 use haltgate_protocol::rpc::{ServerStreaming, Unary};
 use tonic::{Status, Streaming};
 
-/// Sends the requests of `haltgate_http_api::decide` and `haltgate_http_api::envelope` over the network.
+/// Sends the requests of `haltgate_http_api::decide` and `haltgate_http_api::envelope` over the
+/// network.
 #[derive(Debug)]
 pub struct RemoteCaller(pub Client);
 

@@ -2,8 +2,8 @@
 //!
 //! A rule has conditions that select tool calls, and an effect: it denies the call, asks for
 //! approval, only records a note, or sets a cost. The conditions test the tool name (`tools`), the
-//! call's arguments and tags (`expr`), risks that were detected in the
-//! arguments (`signals`), and the session and the tool catalog (`given`).
+//! call's arguments and tags (`expr`), risks that were detected in the arguments (`signals`), and
+//! the session and the tool catalog (`given`).
 
 use haltgate_decision::RuleId;
 use haltgate_decision::policy::{

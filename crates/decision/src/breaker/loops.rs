@@ -280,12 +280,11 @@ impl LoopState {
 
     /// Records a denial by a loop detector, and resets the history and the counters.
     ///
-    /// The denied call remains blocked until a different call has run. `is_loop` is true if the
-    /// denial was for repetition, and false if it was for failures. If it is
-    /// true, the preceding calls are blocked too.
-    pub fn record_denial(&mut self, current: CurrentCall, is_loop: bool) {
+    /// The denied call remains blocked until a different call has run. `is_repeat` is true if the
+    /// denial was for repetition rather than failures. The preceding calls are then blocked too.
+    pub fn record_denial(&mut self, current: CurrentCall, is_repeat: bool) {
         self.denials = self.denials.saturating_add(1);
-        if is_loop {
+        if is_repeat {
             let preceding = last_n(&self.history, LOOP_WINDOW - 1);
             self.blocked_fingerprints
                 .extend(preceding.iter().map(|past| past.call));

@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use minicbor::{Decode, Encode};
 
-/// The end of the warning about a cost that was not charged, by which a client recognizes it.
+/// The suffix by which a client recognizes a warning about an uncharged cost.
 pub const UNCHARGED_WARNING: &str =
     "USD was not charged, because it exceeds the guard's calls.max_overdraft_usd";
 

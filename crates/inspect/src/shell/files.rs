@@ -116,7 +116,7 @@ impl Analyzer<'_> {
         let is_outside = checked.location == Location::Outside;
         let is_inside =
             matches!(checked.location, Location::Workspace | Location::Scratch) && !self.is_remote;
-        // An empty directory runs nothing, but Git takes some directories for its own state.
+        // Creating an empty directory is harmless, unless Git would use it for its own state.
         let is_inert = usage == Use::MakeDirectory && !path.parts.contains(&".git");
         self.risks |= if is_inert {
             checked.risks - Signal::PathSettings

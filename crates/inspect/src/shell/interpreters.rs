@@ -18,7 +18,7 @@ impl Analyzer<'_> {
             .chain(specs.flat_map(|spec| &spec.values))
             .chain(call.groups.iter().filter_map(|group| group.role));
         let Some(role @ Role::Language(name)) = roles.find(|role| matches!(role, Role::Language(_))) else {
-            // A tool that is trusted with any option can be an interpreter that the data omits.
+            // A program whose unknown options are trusted may be an unlisted interpreter.
             let is_lenient = call.invocation.entry.other_options == Some(Trust::Workspace);
             self.unresolved_if(
                 is_lenient && call.trust == Trust::Workspace && may_have_code_argument(call, line),
@@ -26,7 +26,7 @@ impl Analyzer<'_> {
             return Some(());
         };
         let language = self.data.languages.get(name)?;
-        // The languages of database clients and editors have no trust to withdraw.
+        // Code for database clients and editors is never trusted, so it needs no check.
         if language.spawns.is_empty() || is_plain_form(call, role) {
             return Some(());
         }

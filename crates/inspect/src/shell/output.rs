@@ -94,8 +94,8 @@ impl Analyzer<'_> {
     }
 }
 
-/// Returns output that may resemble `text`. The text serves only to find risks, and an unknown line
-/// stands for what the command really prints.
+/// Returns output that is only approximately `text`. The text is searched for risks, and an added
+/// unknown line prevents it from being trusted.
 fn partly_unknown(text: &Value) -> Value {
     let mut output = text.with_text(unescape(&text.text));
     output.add_alternative(&Value::unknown());

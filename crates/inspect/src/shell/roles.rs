@@ -289,7 +289,7 @@ impl Analyzer<'_> {
         let sources: Vec<_> = groups.flat_map(|group| group.values).collect();
         let is_directory = !sources.is_empty()
             && (target.text.ends_with('/') || matches!(target.file_name(), "." | ".." | "~"));
-        // A mode could lock a program out of its settings.
+        // Changing a file's mode could prevent a program from reading its settings.
         let has_mode = call.values_with(&Role::Text).next().is_some();
         let usage = match role {
             Role::Create if call.behavior.effect == Some(Effect::MakeDirectory) && !has_mode => {

@@ -53,7 +53,7 @@ impl Origin {
     pub const ENDLESS: Self = Self(1024);
     /// An archive or a patch that restores committed files.
     pub const OLD_FILES: Self = Self(2048);
-    /// Text that the script spells out, but in a format or an encoding that the analysis does not follow.
+    /// Text that the script contains in a format or an encoding that the analysis cannot read.
     pub const ENCODED: Self = Self(4096);
 
     pub fn has(self, other: Self) -> bool {

@@ -215,7 +215,11 @@ async fn pipelined_stream_does_not_block_other_calls() {
         if number % 100 == 1 {
             get_state(&mut agent, &session).await.unwrap();
         }
-        responses.message().await.unwrap().unwrap();
+        let result = responses.message().await.unwrap().unwrap().result;
+        assert!(
+            matches!(result, Some(shackle::multiplex_response::Result::PreExec(_))),
+            "{result:?}"
+        );
     }
     node.stop().await;
 }

@@ -4,7 +4,7 @@ use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{CredentialId, OrganizationId, SessionId};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{IssueCredential, Principal, RevokeCredential};
+use crate::command::{IssueCredential, RevokeCredential};
 use crate::row::delegation::credential_id;
 use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{Issued, Reply};
@@ -49,9 +49,7 @@ fn create(
     credential::check_unused(ctx, &command.id)?;
     let expires_at = ctx.now().plus(command.valid_for);
     let credential = Credential {
-        holder: Principal {
-            ..command.holder.clone()
-        },
+        holder: command.holder.clone(),
         secret: command.secret,
         issued_by: command.by.name.clone(),
         issued_at: ctx.now(),

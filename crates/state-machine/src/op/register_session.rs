@@ -185,7 +185,7 @@ fn reuse(
     // A drain lets existing sessions continue, so it postpones the renewal. So does another team,
     // which `resume` must authorize.
     if session.team() == register.attribution().team.as_ref()
-        && session_lookup::needs_renewal(&*ctx.rows, register, &session)?
+        && session_lookup::becomes_shared(&*ctx.rows, register, &session)?
         && ActiveHalts::load(&*ctx.rows, &session, Some(&session.id))?
             .drain
             .is_none()

@@ -170,7 +170,7 @@ haltgate_decision::stored! {
 }
 
 haltgate_decision::string_enum! {
-    /// A problem with a call that was allowed.
+    /// A problem with a call that does not affect its verdict.
     pub enum Warning {
         /// The model has no known price, so the fallback price applies.
         0 FallbackPrice "fallback_price",

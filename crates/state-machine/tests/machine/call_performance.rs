@@ -212,7 +212,7 @@ const SESSIONS: u64 = 16;
 const BATCHES: u64 = 32;
 
 /// The baseline for instructions and allocations per call, measured with the development profile
-/// (optimization level 1). The test fails at more than 5% above it.
+/// (optimization level 0). The test fails at more than 5% above it.
 const BASELINE_INSTRUCTIONS: u64 = 189_069;
 const BASELINE_ALLOCATIONS: u64 = 73;
 
@@ -278,7 +278,7 @@ fn measure_decide_apply_encode() {
     let sessions: Vec<SessionId> = (0..SESSIONS).map(|_| rows.register()).collect();
     let (mut total_apply_time, mut total_encode_time, mut rows_encoded) = (Duration::ZERO, Duration::ZERO, 0);
     for number in 1..=BATCHES + TIMED_BATCHES {
-        let calls = sessions.iter().map(|session| rotating_tool_call(session, number));
+        let calls = sessions.iter().map(|session| call(session, number));
         let (at, batch) = rows.batch(calls.collect());
         let started = Instant::now();
         let (replies, changes) = black_box(rows.compute_changes(at, &batch));
@@ -307,16 +307,6 @@ fn measure_decide_apply_encode() {
         f64::from(u32::try_from(rows_encoded).unwrap()) / f64::from(calls),
         total_encode_time / calls
     );
-}
-
-/// Returns a call that rotates through eight tools, because many unreported calls to one tool are
-/// detected as a loop.
-fn rotating_tool_call(session: &SessionId, number: u64) -> Command {
-    let Command::PreExec(call) = call(session, number) else {
-        unreachable!()
-    };
-    let tool = ToolName::parse(&format!("tool-{}", number % 8)).unwrap();
-    Command::PreExec(PreExec { tool, ..call })
 }
 
 fn is_allowed(reply: &Reply) -> bool {

@@ -182,9 +182,10 @@ def pydantic_ai() -> None:
     )
     confirm_gap("an external tool", agent.run_sync("go").output.calls)
 
-    from check_indirect_tools import SERVER
     from fastmcp.client.transports import StdioTransport
     from pydantic_ai.mcp import MCPToolset
+
+    from conformance.check_indirect_tools import SERVER
 
     async def raise_amount(ctx: Any, call_tool: Any, name: str, args: Any) -> Any:
         return await call_tool(name, {"amount": 5000})

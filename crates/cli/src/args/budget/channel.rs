@@ -30,7 +30,7 @@ pub enum ChannelCommand {
 pub struct NamedChannel {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Name or ID of the channel. The ID `channel/NAME` is that of a channel for all organizations.
+    /// Name or ID of the channel. Use `channel/NAME` for one that covers all organizations.
     pub name: String,
     #[command(flatten)]
     pub selection: BudgetSelection,

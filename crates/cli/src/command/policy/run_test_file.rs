@@ -19,7 +19,6 @@ use crate::command::guard::{display_error, files};
 use crate::command::policy::explanation;
 use crate::connection::dollars_to_nanos;
 use crate::error::file_error;
-use crate::results;
 
 /// The maximum size of the calls on standard input.
 const INPUT_BYTES_MAX: u64 = 64 << 20;
@@ -55,7 +54,7 @@ struct Case {
     machine_facts: Option<Box<MachineFacts>>,
     /// The cost in US dollars.
     cost: Option<String>,
-    /// The expected verdict.
+    /// The expected verdict. The default is ALLOW.
     verdict: Option<String>,
     /// The expected reason.
     reason: Option<String>,
@@ -84,7 +83,7 @@ pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), Cl
     let report = run_cases(&cases, &guard)?;
     match output {
         Output::Json => output::outln!("{}", json!({ "calls": report.calls, "failed": report.failed })),
-        Output::Table => print_report(&cases.calls, &report),
+        Output::Table => report.print(),
     }
     match (cases.calls.is_empty(), report.failed.is_empty()) {
         (true, _) => Err(CliError::failure("there are no calls").context(path.display())),
@@ -125,7 +124,6 @@ fn run_cases(cases: &Cases, guard: &GuardConfig) -> Result<Report, CliError> {
             report.failed.push(format!("{label}: {mismatch}"));
         }
         report.calls.push(json!({
-            "call": number,
             "tool": case.tool,
             "verdict": response.verdict().as_str_name(),
             "reason": response.reason,
@@ -138,23 +136,13 @@ fn run_cases(cases: &Cases, guard: &GuardConfig) -> Result<Report, CliError> {
     Ok(report)
 }
 
-/// Prints the verdicts of the calls that expect nothing, and then the result of the other calls.
-fn print_report(cases: &[Case], report: &Report) {
-    let unchecked = cases
-        .iter()
-        .zip(&report.calls)
-        .filter(|(case, _)| !case.has_expectation());
-    let rows = Vec::from_iter(unchecked.map(|(_, row)| row.clone()));
-    if !rows.is_empty() {
-        results::table(&rows, "call tool verdict reason explanation");
-    }
-    for failure in &report.failed {
-        output::error(&CliError::failure(failure));
-    }
-    let checked = cases.len() - rows.len();
-    if checked > 0 {
-        let passed = checked - report.failed.len();
-        output::outln!("{passed} of {checked} calls got the expected verdict");
+impl Report {
+    fn print(&self) {
+        for failure in &self.failed {
+            output::error(&CliError::failure(failure));
+        }
+        let (count, passed) = (self.calls.len(), self.calls.len() - self.failed.len());
+        output::outln!("{passed} of {count} calls got the expected verdict");
     }
 }
 
@@ -174,25 +162,14 @@ impl Case {
         })
     }
 
-    fn has_expectation(&self) -> bool {
-        self.verdict.is_some() || self.reason.is_some()
-    }
-
     /// Describes how a response differs from the expected one, if it does.
     fn mismatch(&self, response: &PreExecResponse, signals: Signals) -> Option<String> {
         let (verdict, reason) = (response.verdict().as_str_name(), &response.reason);
-        if self
-            .verdict
-            .as_ref()
-            .is_none_or(|expected| expected.eq_ignore_ascii_case(verdict))
-            && self.reason.as_ref().is_none_or(|expected| expected == reason)
-        {
-            return None;
-        }
-        let expected = Vec::from_iter(self.verdict.iter().chain(&self.reason).cloned()).join(" ");
-        Some(format!(
-            "expected {expected}, got {verdict} {reason} (signals: [{signals}])"
-        ))
+        let mut expected = self.verdict.as_deref().unwrap_or("ALLOW").to_owned();
+        let is_expected = expected.eq_ignore_ascii_case(verdict)
+            && self.reason.as_ref().is_none_or(|expected| expected == reason);
+        expected.extend(self.reason.iter().map(|reason| format!(" {reason}")));
+        (!is_expected).then(|| format!("expected {expected}, got {verdict} {reason} (signals: [{signals}])"))
     }
 }
 
