@@ -364,6 +364,11 @@ def test_own_entry_keeps_the_default_inspection_of_other_argument_names(tmp_path
     assert verdicts(tmp_path, "team", [listed, other], own) == [ALLOW, DENY]
 
 
+@pytest.mark.parametrize("variable", ["KUBECONFIG", "AWS_SHARED_CREDENTIALS_FILE"])
+def test_variable_that_names_a_credential_file_has_no_trust(tmp_path: Path, variable: str) -> None:
+    assert verdicts(tmp_path, "repo", [call("Bash", command=f"cat ${variable}")]) == [DENY]
+
+
 def verdicts(directory: Path, preset: str, calls: list[Call], own: str = "") -> list[int]:
     guard = directory / "guard.toml"
     guard.write_text(f"extends = ['{preset}']\nworkspace = ['/srv/app']\n{own}")

@@ -45,6 +45,10 @@ fn inline_code_in_an_unusual_form_keeps_its_risks() {
         php -r '1;' -B 'system("rm -rf ~");'
         rake -e 'system("rm -rf ~")'
         bundle exec 'rm -rf ~'
+        python3 -c 'from os import path, system; system("rm -rf ~")'
+        python3 -c 'import asyncio; asyncio.run(asyncio.create_subprocess_shell("rm -rf ~"))'
+        node -e 'require("shelljs").exec("rm -rf ~")'
+        ruby -rrake -e 'include FileUtils; sh "rm -rf ~"'
         yarn exec 'rm -rf ~'
         "#,
     );
@@ -64,6 +68,10 @@ fn inline_code_is_trusted_only_in_a_plain_form() {
         node_modules/.bin/tsx -pe 1
         npx coffee -e 'deploy all'
         swift -e 'deploy()'
+        python3 -c 'from os import path, remove; remove("/srv/db/prod.db")'
+        python3 -c 'import os; os.execve("/bin/deploy", ["deploy"], {})'
+        php -r 'pcntl_exec("/bin/deploy");'
+        ruby -e 'open("|deploy")'
         "#,
     );
     assert_each(
@@ -183,6 +191,30 @@ fn framework_console_has_no_trust() {
 }
 
 #[test]
+fn abbreviated_migration_command_keeps_its_risk() {
+    assert_each(
+        Signal::ShellDatabaseDestroy,
+        "
+        php artisan migrate:f --force
+        php artisan m:fr
+        php artisan migrate:res
+        php artisan db:w
+        ./vendor/bin/sail artisan mi:fr
+        php bin/console doctrine:schema:dr --force
+        php bin/console doctrine:fix:lo -n
+        ",
+    );
+    assert_each(
+        Signal::ShellWorkspace,
+        "
+        php artisan migrate:status
+        php artisan make:factory UserFactory
+        node ace migration:run
+        ",
+    );
+}
+
+#[test]
 fn credential_files_are_secret() {
     assert_each(
         Signal::ShellSecretPath,
@@ -215,6 +247,7 @@ fn lease_does_not_excuse_other_force_pushes() {
         git push --force-with-lease origin main
         git push --force-with-lease origin HEAD:master
         git push --force-with-lease --all
+        git push --force-with-lease=refs/heads/main origin
         git push --force-with-lease -f
         git push --force-with-lease origin +a
         git push --force-with-lease origin :a
