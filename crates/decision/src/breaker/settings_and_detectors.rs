@@ -1,7 +1,7 @@
 //! Circuit breaker settings, and the detectors for streaks and error rates.
 //!
-//! A *streak* is a run of consecutive calls to one tool. A *result-aware* detector
-//! does not count a call as a repeat if its result has changed.
+//! A *streak* is a run of consecutive calls to one tool. A *result-aware* detector does not count a
+//! call as a repeat if its result has changed.
 //!
 //! These detectors are disabled in the default guard, which uses only the result-aware detectors in
 //! [`loops`](super::loops). Each detector examines the current call and the session's recent

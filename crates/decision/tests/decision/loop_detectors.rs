@@ -20,8 +20,8 @@ use proptest::prelude::*;
 /// For example, `s/q+r1` is a call to the tool `s` with the arguments `q`, which succeeded with the
 /// result `r1`.
 ///
-/// Empty arguments mean a call without a digest. The
-/// outcome is `+` for success, `~` for failure, and `?` or nothing for pending.
+/// Empty arguments mean a call without a digest. The outcome is `+` for success, `~` for failure,
+/// and `?` or nothing for pending.
 fn call(text: &str) -> RecentCall {
     let (tool, rest) = text.split_once('/').unwrap();
     let end = rest.find(['+', '~', '?']).unwrap_or(rest.len());
@@ -161,7 +161,8 @@ fn first_denied_call(breakers: &Breakers, calls: impl Iterator<Item = String>) -
         }
         identical_calls = repeats + 1;
         recent.push(current);
-        let keep = recent.len().saturating_sub(breakers.recent_needed());
+        // A session always remembers its last call.
+        let keep = recent.len().saturating_sub(breakers.recent_needed().max(1));
         recent.drain(..keep);
     }
     None

@@ -212,7 +212,7 @@ const SESSIONS: u64 = 16;
 const BATCHES: u64 = 32;
 
 /// The baseline for instructions and allocations per call, measured with the development profile
-/// (optimization level 0). The test fails at more than 5% above it.
+/// (optimization level 1). The test fails at more than 5% above it.
 const BASELINE_INSTRUCTIONS: u64 = 189_069;
 const BASELINE_ALLOCATIONS: u64 = 73;
 
