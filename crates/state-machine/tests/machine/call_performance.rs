@@ -212,8 +212,9 @@ const SESSIONS: u64 = 16;
 const BATCHES: u64 = 32;
 
 /// The baseline for instructions and allocations per call, measured with the development profile
-/// (optimization level 1). The test fails at more than 5% above it.
-const BASELINE_INSTRUCTIONS: u64 = 189_069;
+/// (optimization level 1 for the core crates, and none for their dependencies). The test fails at
+/// more than 5% above it.
+const BASELINE_INSTRUCTIONS: u64 = 268_463;
 const BASELINE_ALLOCATIONS: u64 = 73;
 
 /// Marks the measured region. Callgrind counts only the work done inside this function.
