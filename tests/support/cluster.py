@@ -19,6 +19,7 @@ from email.message import Message
 from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 from haltgate.testing import Node
 from support.local_cluster import LocalCluster
@@ -27,6 +28,8 @@ from support.polling import until
 
 DEFAULT_HOLD, ZERO = Decimal("0.01"), Decimal()
 """`DEFAULT_HOLD` is the cost that a `DevNode` charges for a call without an estimate."""
+LONG_DEADLINE = {"HALTGATE_LIMITS_DEADLINE_MS": "30000"}
+"""A node's first model call parses the price table, which is slow in a development build."""
 NO_LOOP_DETECTION = (
     "max_repeat_calls = 0\n"
     "breakers.loop_repeats = 0\n"
@@ -117,7 +120,8 @@ class DevNode(DisposableNode, ClusterAdmin):
         directory = Path(tempfile.mkdtemp(prefix="haltgate-"))
         if settings:
             LocalCluster(directory, f"[cluster]\nbootstrap = true\n{settings}", nodes=1)
-        super().__init__(BINARY, directory)
+        with mock.patch.dict(os.environ, LONG_DEADLINE):
+            super().__init__(BINARY, directory)
         self.endpoints = self.info["grpc"]
         self.tls = ssl.create_default_context(cafile=self.ca)
         self.put_guard("")

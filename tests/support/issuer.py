@@ -34,7 +34,7 @@ from urllib.parse import parse_qsl, urlencode
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from support.cluster import ClusterAdmin, HttpResponse
+from support.cluster import LONG_DEADLINE, ClusterAdmin, HttpResponse
 from support.local_cluster import LocalCluster
 from support.paths import BINARY
 
@@ -251,7 +251,7 @@ class IssuerCluster(ClusterAdmin):
         self.url, self.ca = f"https://{self.https[0]}", str(self.directory / "ca.crt")
         self.tls = ssl.create_default_context(cafile=self.ca)
         for node in self.local.nodes:
-            self.local.start(node, log=self.log)
+            self.local.start(node, LONG_DEADLINE, log=self.log)
         self.local.initialize()
         self.set_budget("org/acme", "5.00")
         self.api_key = self.cli("access", "api-key", "issue", "org/acme/agent/bot-1")["key"]

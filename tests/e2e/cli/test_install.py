@@ -22,7 +22,7 @@ def test_installed_binary_needs_nothing_from_the_build_cache(tmp_path: Path) -> 
     assert "export PATH" not in install(f"{prefix}/bin:{os.defpath}")
 
     # The dynamic loader prints every directory in which it looks for a library.
-    command = [prefix / "bin/haltgate", "--version"]
+    command = [f"{prefix}/bin/haltgate", "--version"]
     result = subprocess.run(
         command, env={"LD_DEBUG": "libs"}, capture_output=True, text=True, check=True
     )

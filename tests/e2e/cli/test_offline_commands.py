@@ -71,7 +71,7 @@ def test_preset_keeps_its_rules_as_limits(preset: str, tmp_path: Path) -> None:
     (file := tmp_path / "guard.toml").write_text(f"version = 3\nbudget_usd = 2.5\n{text}")
     limits = json.loads(run("guard", "limits", str(file)).stdout)
     assert (limits["budget_usd"], len(limits["rules"])) == (2.5, text.count("[[rules]]"))
-    assert evaluate([{"tool": "read"}], **limits).returncode == 0
+    assert json.loads(evaluate([{"tool": "search"}], **limits).stdout)["calls"]
 
 
 @pytest.mark.parametrize("line", ['mode = "observe"', "budget_usd = -1", "budgett = 1"])

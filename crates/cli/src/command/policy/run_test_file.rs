@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
-use haltgate_decision::Signals;
+use haltgate_decision::{NanoUsd, Signals};
 use haltgate_pipeline::OfflineSession;
 use haltgate_protocol::proto::shackle::v1::{GuardConfig, MachineFacts, PreExecRequest, PreExecResponse};
 use haltgate_terminal::{CliError, input_file, output};
@@ -17,7 +17,6 @@ use serde_json::{Map, Value, json};
 use crate::args::Output;
 use crate::command::guard::{display_error, files};
 use crate::command::policy::explanation;
-use crate::connection::dollars_to_nanos;
 use crate::error::file_error;
 
 /// The maximum size of the calls on standard input.
@@ -149,6 +148,8 @@ impl Report {
 impl Case {
     fn request(&self) -> Result<PreExecRequest, CliError> {
         let params = Value::Object(self.params.clone().unwrap_or_default());
+        let cost = self.cost.as_deref().map(str::parse::<NanoUsd>).transpose();
+        let cost = cost.map_err(|error| CliError::usage(error).context("invalid cost"))?;
         Ok(PreExecRequest {
             tool_name: self.tool.clone(),
             params_json: params.to_string().into_bytes(),
@@ -157,7 +158,7 @@ impl Case {
             cwd: self.cwd.clone().unwrap_or_default(),
             project_dir: self.project_dir.clone().unwrap_or_default(),
             machine_facts: self.machine_facts.clone(),
-            estimated_cost_nanos: self.cost.as_deref().map(dollars_to_nanos).transpose()?,
+            estimated_cost_nanos: cost.map(NanoUsd::nanos),
             ..PreExecRequest::default()
         })
     }
