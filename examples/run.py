@@ -55,11 +55,7 @@ def main() -> int:
     interpreter = ["node", "--import", "tsx"] if example.suffix == ".ts" else [sys.executable]
     # The example must not use the caller's cluster or provider accounts.
     ignored = ("HALTGATE_", "OPENAI_", "ANTHROPIC_", "GOOGLE_", "GEMINI_", "CLAUDE")
-    environment = {
-        name: value
-        for name, value in os.environ.items()
-        if name == "HALTGATE_BIN" or not name.startswith(ignored)
-    }
+    environment = {name: value for name, value in os.environ.items() if name == "HALTGATE_BIN" or not name.startswith(ignored)}
     with ModelServer(script) as model, tempfile.TemporaryDirectory() as directory:
         environment |= {
             "OPENAI_BASE_URL": model.openai_url,

@@ -10,6 +10,7 @@ Replicated values are aggregated with `max`, so every query must select one clus
 largest increase on any node over the whole time range. Adding up shorter intervals could count a
 charge twice, because nodes are scraped at different times.
 """
+
 import json
 from pathlib import Path
 
@@ -89,13 +90,16 @@ def status_tiles() -> list[list[Panel]]:
                 "The node that leads the cluster. Without a leader, no call receives a verdict.",
                 # A leader that is cut off from the others may still report that it leads.
                 "topk(1, haltgate_raft_term and haltgate_raft_is_leader == 1)",
-                label="instance", thresholds=("green",),
+                label="instance",
+                thresholds=("green",),
             ),
             tile(
                 "Ready nodes",
                 "The share of the cluster's members that are ready to decide calls.",
                 "sum(haltgate_ready) / max(sum by (instance) (haltgate_raft_members))",
-                unit="percentunit", decimals=0, thresholds=("red", (0.51, "orange"), (1, "green")),
+                unit="percentunit",
+                decimals=0,
+                thresholds=("red", (0.51, "orange"), (1, "green")),
             ),
             tile(
                 "Active halts",
@@ -120,7 +124,9 @@ def status_tiles() -> list[list[Panel]]:
                 "Backup age",
                 "The time since the last complete backup was started.",
                 "time() - (max(max_over_time(haltgate_last_backup_timestamp_seconds[2d])) > 0)",
-                unit="s", decimals=0, thresholds=("green", (26 * HOUR, "red")),
+                unit="s",
+                decimals=0,
+                thresholds=("green", (26 * HOUR, "red")),
             ),
         ],
         [
@@ -134,26 +140,31 @@ def status_tiles() -> list[list[Panel]]:
                 "Availability (24 h)",
                 "The share of the calls that received a verdict. The objective is 99.95%.",
                 availability("1d"),
-                unit="percentunit", decimals=2, thresholds=("red", (0.9985, "orange"), (0.9995, "green")),
+                unit="percentunit",
+                decimals=2,
+                thresholds=("red", (0.9985, "orange"), (0.9995, "green")),
             ),
             tile(
                 "p99 latency",
                 "The 99th percentile of the time to decide a call during the last five minutes. The objective is 25 ms.",
                 "cluster:haltgate_verdict_seconds:p99_rate5m",
-                unit="s", thresholds=LATENCY,
+                unit="s",
+                thresholds=LATENCY,
             ),
             tile(
                 "Spend (24 h)",
                 "The amount that was charged during the last 24 hours. The spend dashboard has the details.",
                 cluster_wide("increase(haltgate_spend_usd_total[1d])"),
-                unit=USD, decimals=2,
+                unit=USD,
+                decimals=2,
             ),
             fullest_budget_tile("haltgate_budget_used_ratio"),
             tile(
                 "Drill age",
                 "The time since the last successful `haltgate kill drill`. A node forgets its drills when it restarts.",
                 "min(haltgate_drill_age_seconds)",
-                unit="s", decimals=0,
+                unit="s",
+                decimals=0,
             ),
         ],
     ]
@@ -164,7 +175,9 @@ def fullest_budget_tile(selector: str) -> Panel:
         "Fullest budget",
         "The largest share of a budget that is spent or held. Above 100%, it is overdrawn.",
         f"max({selector})",
-        unit="percentunit", decimals=0, thresholds=BUDGET,
+        unit="percentunit",
+        decimals=0,
+        thresholds=BUDGET,
     )
 
 
@@ -186,7 +199,9 @@ def fleet_panels() -> list[list[Panel]]:
                 "Fullest limit",
                 "The largest share of a limit that any node uses. At about 85%, the node starts to refuse its heaviest tenant.",
                 "max(haltgate_limit_used_ratio)",
-                unit="percentunit", decimals=0, thresholds=LIMIT,
+                unit="percentunit",
+                decimals=0,
+                thresholds=LIMIT,
             ),
             tile(
                 "Expiring API keys",
@@ -206,7 +221,8 @@ def fleet_panels() -> list[list[Panel]]:
                 "Calls without a verdict",
                 "The calls that failed after all retries. A client reports them when it next reaches a node, which can be after the outage.",
                 {"counted by the {{counted_by}}": rate_by("counted_by", "haltgate_unanswered_calls_total")},
-                unit="reqps", stacked=True,
+                unit="reqps",
+                stacked=True,
             ),
             graph(
                 "Use of limits",
@@ -215,7 +231,8 @@ def fleet_panels() -> list[list[Panel]]:
                     "{{limit}}": "max by (limit) (haltgate_limit_used_ratio)",
                     "proxy {{limit}}": "max by (limit) (haltgate_proxy_limit_used / haltgate_proxy_limit_capacity)",
                 },
-                unit="percentunit", thresholds=LIMIT,
+                unit="percentunit",
+                thresholds=LIMIT,
             ).axis_soft_max(1),
             graph(
                 "Refusals by limit",
@@ -241,12 +258,16 @@ def top_spenders(charged: str) -> list[Panel]:
         ranking(
             "Top organizations",
             "The ten organizations that spent the most during the time range.",
-            "{{organization}}", in_range(charged, "organization"), unit=USD,
+            "{{organization}}",
+            in_range(charged, "organization"),
+            unit=USD,
         ).decimals(2),
         ranking(
             "Top models",
             "The ten models that cost the most during the time range. The model `(none)` represents tool calls.",
-            "{{model}}", in_range(charged, "model"), unit=USD,
+            "{{model}}",
+            in_range(charged, "model"),
+            unit=USD,
         ).decimals(2),
     ]
 
@@ -258,13 +279,16 @@ def verdict_panels() -> list[list[Panel]]:
                 "Verdicts",
                 "The verdicts that the nodes returned. HITL means that the call needs approval.",
                 {"{{verdict}}": rate_or_zero("verdict", "haltgate_verdicts_total")},
-                unit="reqps", stacked=True, colors=VERDICT_COLORS,
+                unit="reqps",
+                stacked=True,
+                colors=VERDICT_COLORS,
             ),
             graph(
                 "Denials by reason",
                 "The reasons of the DENY verdicts. `run_halted` means that the kill switch denied the call.",
                 {"{{reason}}": rate_or_zero("reason", 'haltgate_verdicts_total{verdict="DENY"}')},
-                unit="reqps", stacked=True,
+                unit="reqps",
+                stacked=True,
             ),
         ],
         [
@@ -272,40 +296,47 @@ def verdict_panels() -> list[list[Panel]]:
                 "Availability",
                 "The share of the calls that received a verdict. A denial is a verdict. The objective is 99.95%.",
                 {"preceding hour": availability("1h"), "preceding day": availability("1d")},
-                unit="percentunit", thresholds=("red", (0.9995, "green")),
-            ).axis_soft_min(0.999).max(1),
+                unit="percentunit",
+                thresholds=("red", (0.9995, "green")),
+            )
+            .axis_soft_min(0.999)
+            .max(1),
             graph(
                 "Failed attempts by reason",
                 "The requests that failed because the cluster was unavailable or overloaded. Each retry counts, and the call may still have succeeded.",
                 {"{{reason}}": rate_or_zero("reason", "haltgate_unavailable_total")},
-                unit="reqps", stacked=True,
+                unit="reqps",
+                stacked=True,
             ),
         ],
     ]
 
 
 def latency_panels() -> list[list[Panel]]:
-    return [[
-        graph(
-            "Verdict latency",
-            "The time that a node takes to decide a call from gRPC, HTTP, a hook or a proxy. It excludes waiting for an approver. "
-            "The objective is a p99 of 25 ms.",
-            {"p99": quantile(0.99, "haltgate_verdict_seconds"), "p50": quantile(0.5, "haltgate_verdict_seconds")},
-            unit="s", thresholds=LATENCY,
-        ),
-        graph(
-            "HTTP latency (p99)",
-            "The time until the response headers of the HTTP API. For calls, hooks and approvals, it includes any wait for an approver.",
-            {"{{route}}": quantile(0.99, "haltgate_http_seconds", "route", '{route=~"/(v1|beta|access)/.*"}')},
-            unit="s",
-        ),
-        graph(
-            "gRPC latency (p99)",
-            "The time until the response of each RPC that agents and proxies use. For a stream, it is the time until the stream opens.",
-            {"{{rpc}}": quantile(0.99, "haltgate_rpc_seconds", "rpc", '{rpc=~"shackle.*"}')},
-            unit="s",
-        ),
-    ]]
+    return [
+        [
+            graph(
+                "Verdict latency",
+                "The time that a node takes to decide a call from gRPC, HTTP, a hook or a proxy. It excludes waiting for an approver. "
+                "The objective is a p99 of 25 ms.",
+                {"p99": quantile(0.99, "haltgate_verdict_seconds"), "p50": quantile(0.5, "haltgate_verdict_seconds")},
+                unit="s",
+                thresholds=LATENCY,
+            ),
+            graph(
+                "HTTP latency (p99)",
+                "The time until the response headers of the HTTP API. For calls, hooks and approvals, it includes any wait for an approver.",
+                {"{{route}}": quantile(0.99, "haltgate_http_seconds", "route", '{route=~"/(v1|beta|access)/.*"}')},
+                unit="s",
+            ),
+            graph(
+                "gRPC latency (p99)",
+                "The time until the response of each RPC that agents and proxies use. For a stream, it is the time until the stream opens.",
+                {"{{rpc}}": quantile(0.99, "haltgate_rpc_seconds", "rpc", '{rpc=~"shackle.*"}')},
+                unit="s",
+            ),
+        ]
+    ]
 
 
 def proxy_panels() -> list[list[Panel]]:
@@ -315,7 +346,9 @@ def proxy_panels() -> list[list[Panel]]:
                 "LLM proxy: requests",
                 "The requests to `haltgate proxy` that have ended, by outcome.",
                 {"{{outcome}}": rate_by("outcome", "haltgate_proxy_requests_total")},
-                unit="reqps", stacked=True, colors={"completed": "green", "denied": "red"},
+                unit="reqps",
+                stacked=True,
+                colors={"completed": "green", "denied": "red"},
             ),
             graph(
                 "LLM proxy: added latency (p99)",
@@ -325,7 +358,8 @@ def proxy_panels() -> list[list[Panel]]:
                     "{{instance}} verdict": quantile(0.99, "haltgate_proxy_verdict_duration_seconds", "instance"),
                     "{{instance}} hold": quantile(0.99, "haltgate_proxy_hold_duration_seconds", "instance"),
                 },
-                unit="s", thresholds=PROXY_LATENCY,
+                unit="s",
+                thresholds=PROXY_LATENCY,
             ),
             graph(
                 "LLM proxy: request duration (p99)",
@@ -339,13 +373,16 @@ def proxy_panels() -> list[list[Panel]]:
                 "MCP proxy: calls",
                 "The tool calls through `haltgate mcp --listen`, by final verdict. `none` means that the cluster was unavailable.",
                 {"{{verdict}}": rate_by("verdict", "haltgate_mcp_calls_total")},
-                unit="reqps", stacked=True, colors=VERDICT_COLORS,
+                unit="reqps",
+                stacked=True,
+                colors=VERDICT_COLORS,
             ),
             graph(
                 "MCP proxy: added latency (p99)",
                 "The time that each proxy waits for a verdict, including the network. It excludes waiting for an approver.",
                 {"{{instance}}": quantile(0.99, "haltgate_mcp_verdict_duration_seconds", "instance")},
-                unit="s", thresholds=PROXY_LATENCY,
+                unit="s",
+                thresholds=PROXY_LATENCY,
             ),
             graph(
                 "MCP proxy: call duration (p99)",
@@ -365,18 +402,23 @@ def control_panels() -> list[list[Panel]]:
                 "The engaged kill switches by mode, and the nodes whose emergency stop is engaged.",
                 {"{{mode}}": "max by (mode) (haltgate_halts_active)", "emergency stop": "sum(haltgate_emergency_stop)"},
                 colors={"halt": "red", "pause": "orange", "drain": "yellow", "emergency stop": "purple"},
-            ).decimals(0).axis_soft_max(1),
+            )
+            .decimals(0)
+            .axis_soft_max(1),
             graph(
                 "Unconfirmed kill switch changes",
                 "The number of changes that a node has not applied. A node that stays above zero may have missed a halt.",
                 {"{{instance}}": "haltgate_halt_lag_epochs"},
                 thresholds=("green", (1, "red")),
-            ).decimals(0).axis_soft_max(1),
+            )
+            .decimals(0)
+            .axis_soft_max(1),
             graph(
                 "Halt confirmation latency",
                 "The time until every reachable node has applied a halt, for the halts of the preceding day.",
                 {"p99": "histogram_quantile(0.99, sum by (le) (increase(haltgate_halt_confirm_seconds_bucket[1d])))"},
-                unit="s", thresholds=("green", (2.5, "red")),
+                unit="s",
+                thresholds=("green", (2.5, "red")),
             ),
         ],
         [
@@ -387,13 +429,15 @@ def control_panels() -> list[list[Panel]]:
                     "oldest request": "max(haltgate_approvals_oldest_seconds)",
                     "channel {{channel}}": "max by (channel) (haltgate_channel_failing_seconds)",
                 },
-                unit="s", thresholds=("green", (180, "red")),
+                unit="s",
+                thresholds=("green", (180, "red")),
             ),
             graph(
                 "Approval decisions",
                 "The decisions that approvers made during the preceding hour.",
                 {"{{decision}}": "sum by (decision) (increase(haltgate_approvals_decided_total[1h]))"},
-                stacked=True, colors={"approve": "green", "reject": "red"},
+                stacked=True,
+                colors={"approve": "green", "reject": "red"},
             ).decimals(0),
             graph(
                 "Sessions",
@@ -418,42 +462,51 @@ def spend() -> Dashboard:
     fullest_budgets = f"max by (organization, budget, period) ({budgets})"
     top_organizations, top_models = top_spenders(charged)
     rows = {
-        "Totals": [[
-            tile(
-                "Spend",
-                "The amount that was charged during the time range, before refunds. "
-                "Prometheus estimates it from samples, and `haltgate usage` has the exact amount.",
-                in_range(charged), unit=USD, decimals=2,
-            ),
-            tile(
-                "Refunds",
-                "The amount that late reports gave back during the time range.",
-                in_range(f"haltgate_refunds_usd_total{{{selected}}}"), unit=USD, decimals=2,
-            ),
-            tile(
-                "Spend (1 h)",
-                "The amount that was charged during the last hour of the time range.",
-                cluster_wide(f"increase({charged}[1h])"), unit=USD, decimals=2,
-            ),
-            tile(
-                "Input tokens",
-                "The input tokens that were reported during the time range.",
-                in_range(f'haltgate_tokens_total{{{selected},type="input"}}'),
-            ),
-            tile(
-                "Output tokens",
-                "The output tokens that were reported during the time range.",
-                in_range(f'haltgate_tokens_total{{{selected},type="output"}}'),
-            ),
-            fullest_budget_tile(budgets),
-        ]],
+        "Totals": [
+            [
+                tile(
+                    "Spend",
+                    "The amount that was charged during the time range, before refunds. "
+                    "Prometheus estimates it from samples, and `haltgate usage` has the exact amount.",
+                    in_range(charged),
+                    unit=USD,
+                    decimals=2,
+                ),
+                tile(
+                    "Refunds",
+                    "The amount that late reports gave back during the time range.",
+                    in_range(f"haltgate_refunds_usd_total{{{selected}}}"),
+                    unit=USD,
+                    decimals=2,
+                ),
+                tile(
+                    "Spend (1 h)",
+                    "The amount that was charged during the last hour of the time range.",
+                    cluster_wide(f"increase({charged}[1h])"),
+                    unit=USD,
+                    decimals=2,
+                ),
+                tile(
+                    "Input tokens",
+                    "The input tokens that were reported during the time range.",
+                    in_range(f'haltgate_tokens_total{{{selected},type="input"}}'),
+                ),
+                tile(
+                    "Output tokens",
+                    "The output tokens that were reported during the time range.",
+                    in_range(f'haltgate_tokens_total{{{selected},type="output"}}'),
+                ),
+                fullest_budget_tile(budgets),
+            ]
+        ],
         "Spend": [
             [
                 graph(
                     "Spend per hour by organization",
                     "The rate of spending. To see the spend of each agent, use the console or `haltgate usage --by agent`.",
                     {"{{organization}}": per_hour(charged, "organization")},
-                    unit=USD, stacked=True,
+                    unit=USD,
+                    stacked=True,
                 ).interval("5m"),
                 top_organizations,
             ],
@@ -462,67 +515,79 @@ def spend() -> Dashboard:
                     "Spend per hour by model",
                     "The rate of spending. The model `(none)` represents tool calls.",
                     {"{{model}}": per_hour(charged, "model")},
-                    unit=USD, stacked=True,
+                    unit=USD,
+                    stacked=True,
                 ).interval("5m"),
                 top_models,
             ],
         ],
-        "Budgets": [[
-            graph(
-                "Budget use",
-                "The share of the limit that is spent or held, for the fullest balance of each budget.",
-                {budget_legend: fullest_budgets},
-                unit="percentunit", thresholds=BUDGET,
-            ).axis_soft_max(1),
-            ranking(
-                "Budgets closest to their limit",
-                "The current share of the limit that is spent or held. `haltgate budget show NAME` lists the balances.",
-                budget_legend, fullest_budgets, unit="percentunit", thresholds=BUDGET, maximum=1,
-            ),
-        ]],
-        "Tokens": [[
-            graph(
-                "Tokens per hour by model",
-                "The rate of input and output tokens together.",
-                {"{{model}}": per_hour(tokens, "model")},
-                stacked=True,
-            ).interval("5m"),
-            graph(
-                "Tokens per hour by type",
-                "The rates of input and output tokens. Input includes cached tokens.",
-                {"{{type}}": per_hour(tokens, "type")},
-                stacked=True,
-            ).interval("5m"),
-        ]],
-        "Accuracy of the charges (all organizations)": [[
-            graph(
-                "Reported outcomes",
-                "The allowed calls of the preceding hour. A call whose outcome is not reported is charged at its estimate by default.",
-                {
-                    "reported": "max(increase(haltgate_holds_settled_total[1h]))",
-                    "not reported": "max(increase(haltgate_holds_expired_total[1h]))",
-                },
-                colors={"reported": "green", "not reported": "red"},
-            ).decimals(0),
-            graph(
-                "Inexact charges",
-                "The calls of the preceding hour whose model has no price, or whose usage the LLM proxy had to estimate.",
-                {
-                    "fallback price": "max(increase(haltgate_fallback_priced_total[1h]))",
-                    "estimated usage": "sum(increase(haltgate_proxy_estimated_calls_total[1h]))",
-                },
-            ).decimals(0),
-            graph(
-                "Reported cost that was not charged",
-                "The cost of the preceding hour that exceeded a call's hold by more than the guard's `max_overdraft_usd`.",
-                {"not charged": "max(increase(haltgate_uncharged_usd_total[1h]))"},
-                unit=USD, colors={"not charged": "red"},
-            ),
-        ]],
+        "Budgets": [
+            [
+                graph(
+                    "Budget use",
+                    "The share of the limit that is spent or held, for the fullest balance of each budget.",
+                    {budget_legend: fullest_budgets},
+                    unit="percentunit",
+                    thresholds=BUDGET,
+                ).axis_soft_max(1),
+                ranking(
+                    "Budgets closest to their limit",
+                    "The current share of the limit that is spent or held. `haltgate budget show NAME` lists the balances.",
+                    budget_legend,
+                    fullest_budgets,
+                    unit="percentunit",
+                    thresholds=BUDGET,
+                    maximum=1,
+                ),
+            ]
+        ],
+        "Tokens": [
+            [
+                graph(
+                    "Tokens per hour by model",
+                    "The rate of input and output tokens together.",
+                    {"{{model}}": per_hour(tokens, "model")},
+                    stacked=True,
+                ).interval("5m"),
+                graph(
+                    "Tokens per hour by type",
+                    "The rates of input and output tokens. Input includes cached tokens.",
+                    {"{{type}}": per_hour(tokens, "type")},
+                    stacked=True,
+                ).interval("5m"),
+            ]
+        ],
+        "Accuracy of the charges (all organizations)": [
+            [
+                graph(
+                    "Reported outcomes",
+                    "The allowed calls of the preceding hour. A call whose outcome is not reported is charged at its estimate by default.",
+                    {
+                        "reported": "max(increase(haltgate_holds_settled_total[1h]))",
+                        "not reported": "max(increase(haltgate_holds_expired_total[1h]))",
+                    },
+                    colors={"reported": "green", "not reported": "red"},
+                ).decimals(0),
+                graph(
+                    "Inexact charges",
+                    "The calls of the preceding hour whose model has no price, or whose usage the LLM proxy had to estimate.",
+                    {
+                        "fallback price": "max(increase(haltgate_fallback_priced_total[1h]))",
+                        "estimated usage": "sum(increase(haltgate_proxy_estimated_calls_total[1h]))",
+                    },
+                ).decimals(0),
+                graph(
+                    "Reported cost that was not charged",
+                    "The cost of the preceding hour that exceeded a call's hold by more than the guard's `max_overdraft_usd`.",
+                    {"not charged": "max(increase(haltgate_uncharged_usd_total[1h]))"},
+                    unit=USD,
+                    colors={"not charged": "red"},
+                ),
+            ]
+        ],
     }
     description = (
-        "Spend, tokens and budget use by organization and model. "
-        "If the only name is (all), set listen.tenant_labels to true on the nodes."
+        "Spend, tokens and budget use by organization and model. If the only name is (all), set listen.tenant_labels to true on the nodes."
     )
     organization = label_variable("organization", "haltgate_spend_usd_total")
     return build_dashboard("spend", "spend", description, rows, since="now-24h", variables=(organization,))
@@ -570,7 +635,8 @@ def raft_panels() -> list[list[Panel]]:
                 "Age of the oldest uncommitted entry",
                 "This grows when the leader cannot write to a majority of the nodes.",
                 {"{{instance}}": "haltgate_raft_uncommitted_seconds"},
-                unit="s", thresholds=LATENCY,
+                unit="s",
+                thresholds=LATENCY,
             ),
             graph(
                 "Entries not yet applied",
@@ -588,19 +654,22 @@ def request_panels() -> list[list[Panel]]:
                 "gRPC requests by status",
                 "The completed gRPC requests. A denial has the status OK.",
                 {"{{status}}": rate_by("status", "haltgate_rpc_total")},
-                unit="reqps", stacked=True,
+                unit="reqps",
+                stacked=True,
             ),
             graph(
                 "HTTP requests by status",
                 "The completed requests to the HTTP API and the console.",
                 {"{{code}}": rate_by("code", "haltgate_http_total")},
-                unit="reqps", stacked=True,
+                unit="reqps",
+                stacked=True,
             ),
             graph(
                 "Verdict latency by node (p99)",
                 "The time that each node takes to decide a call. If all nodes are slow, examine the leader.",
                 {"{{instance}}": quantile(0.99, "haltgate_verdict_seconds", "instance")},
-                unit="s", thresholds=LATENCY,
+                unit="s",
+                thresholds=LATENCY,
             ),
             graph(
                 "Calls in flight",
@@ -619,13 +688,15 @@ def request_panels() -> list[list[Panel]]:
                 "Handshake failures",
                 "The connections that were closed before their first request.",
                 {"{{port}} {{reason}}": rate_or_zero("port, reason", "haltgate_handshake_failures_total")},
-                unit="ops", thresholds=("green", (1, "red")),
+                unit="ops",
+                thresholds=("green", (1, "red")),
             ),
             graph(
                 "Rejected credentials and permissions",
                 "The requests that failed authentication or authorization, by the check that failed.",
                 {"{{reason}}": rate_or_zero("reason", "haltgate_auth_failures_total")},
-                unit="reqps", thresholds=("green", (1, "red")),
+                unit="reqps",
+                thresholds=("green", (1, "red")),
             ),
         ],
     ]
@@ -638,7 +709,8 @@ def storage_panels() -> list[list[Panel]]:
                 "Free disk space",
                 "A node rejects agent calls when its free space falls below the required minimum.",
                 {"{{instance}}": "haltgate_disk_free_bytes", "required minimum": "max(haltgate_disk_min_free_bytes)"},
-                unit="bytes", colors={"required minimum": "red"},
+                unit="bytes",
+                colors={"required minimum": "red"},
             ),
             graph(
                 "RocksDB pending compaction",
@@ -650,7 +722,8 @@ def storage_panels() -> list[list[Panel]]:
                 "RocksDB write stalls",
                 "The share of the preceding ten minutes during which RocksDB delayed writes.",
                 {"{{instance}} {{database}}": "avg_over_time(haltgate_storage_stalled[10m])"},
-                unit="percentunit", thresholds=("green", (0.25, "red")),
+                unit="percentunit",
+                thresholds=("green", (0.25, "red")),
             ).axis_soft_max(1),
         ],
         [
@@ -669,28 +742,32 @@ def storage_panels() -> list[list[Panel]]:
                 "The failed attempts to build a snapshot since each node started.",
                 {"{{instance}}": "haltgate_snapshot_failures"},
                 thresholds=("green", (1, "red")),
-            ).decimals(0).axis_soft_max(1),
+            )
+            .decimals(0)
+            .axis_soft_max(1),
         ],
     ]
 
 
 def audit_panels() -> list[list[Panel]]:
-    return [[
-        graph(
-            "Audit entries",
-            "The rate at which the audit log grows.",
-            {"entries": "max(deriv(haltgate_audit_sequence[$__rate_interval]))"},
-            unit="ops",
-        ),
-        graph(
-            "Unsigned and missing audit entries",
-            "The newest entries that are not signed yet, and the old entries that each node has yet to fetch from its peers.",
-            {
-                "unsigned": "max(haltgate_audit_sequence) - max(haltgate_audit_sealed_sequence)",
-                "missing on {{instance}}": "haltgate_audit_missing_entries",
-            },
-        ).decimals(0),
-    ]]
+    return [
+        [
+            graph(
+                "Audit entries",
+                "The rate at which the audit log grows.",
+                {"entries": "max(deriv(haltgate_audit_sequence[$__rate_interval]))"},
+                unit="ops",
+            ),
+            graph(
+                "Unsigned and missing audit entries",
+                "The newest entries that are not signed yet, and the old entries that each node has yet to fetch from its peers.",
+                {
+                    "unsigned": "max(haltgate_audit_sequence) - max(haltgate_audit_sealed_sequence)",
+                    "missing on {{instance}}": "haltgate_audit_missing_entries",
+                },
+            ).decimals(0),
+        ]
+    ]
 
 
 def node_panels() -> list[list[Panel]]:
@@ -719,13 +796,17 @@ def node_panels() -> list[list[Panel]]:
                 "Clock skew",
                 "How far each node's clock is ahead of the others, and how far log time is ahead of the clocks.",
                 {"{{instance}}": "haltgate_clock_skew_seconds", "log time": "max(haltgate_log_time_ahead_seconds)"},
-                unit="s", thresholds=("red", (-1, "green"), (1, "red")),
-            ).axis_soft_min(-1).axis_soft_max(1),
+                unit="s",
+                thresholds=("red", (-1, "green"), (1, "red")),
+            )
+            .axis_soft_min(-1)
+            .axis_soft_max(1),
             graph(
                 "Time until certificate expiry",
                 "A node cannot serve clients or reach its peers after its certificate expires.",
                 {"{{instance}}": "(haltgate_certificate_expiry_seconds > 0) - time()"},
-                unit="s", thresholds=("red", (DAY, "orange"), (7 * DAY, "green")),
+                unit="s",
+                thresholds=("red", (DAY, "orange"), (7 * DAY, "green")),
             ),
             graph(
                 "Nodes by version",

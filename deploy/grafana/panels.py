@@ -7,6 +7,7 @@ with the value of that label.
 Missing data must never look healthy. A query has no result while its source is not scraped, even if
 it could compute one from older samples, and a panel without a result says so in a warning color.
 """
+
 import re
 
 from grafana_foundation_sdk.builders import bargauge, common, dashboard, prometheus, stat, timeseries

@@ -50,7 +50,11 @@ class Proxy(unittest.TestCase):
         self.assertEqual(pod["spec"]["terminationGracePeriodSeconds"], 935)
 
     def test_listener_uses_the_selected_certificate(self):
-        for values, secret in [({}, "haltgate-proxy-tls"), ({"tls": {"secret": "all"}}, "all"), ({"proxy": {"tls": {"secret": "own"}}}, "own")]:
+        for values, secret in [
+            ({}, "haltgate-proxy-tls"),
+            ({"tls": {"secret": "all"}}, "all"),
+            ({"proxy": {"tls": {"secret": "own"}}}, "own"),
+        ]:
             pod = pods(render(**values))["proxy"]
             sources = [source["secret"] for source in pod["spec"]["volumes"][0]["projected"]["sources"] if "secret" in source]
             files = {item["path"]: source["name"] for source in sources for item in source["items"]}
@@ -107,7 +111,10 @@ class Jobs(unittest.TestCase):
 
         values = {
             "configSecrets": ["haltgate-parent"],
-            "extraEnv": [{"name": field, "valueFrom": {field: {"name": "haltgate-parent", "key": "a"}}} for field in ("secretKeyRef", "configMapKeyRef")],
+            "extraEnv": [
+                {"name": field, "valueFrom": {field: {"name": "haltgate-parent", "key": "a"}}}
+                for field in ("secretKeyRef", "configMapKeyRef")
+            ],
             "extraEnvFrom": [{field: {"name": "{{ .Release.Name }}-parent"}} for field in ("secretRef", "configMapRef")],
         }
         rendered = pods(render(values, **values))

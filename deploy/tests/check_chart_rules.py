@@ -5,6 +5,7 @@ Usage: helm template --show-only templates/monitoring.yaml ... | check_chart_rul
 
 CLUSTER is the expected value of the `cluster` label, and URL is the expected runbook directory.
 """
+
 import sys
 
 import yaml

@@ -13,6 +13,7 @@ that has an organization of the same name. A third cluster has outages. The test
 
 HALTGATE_BIN is the path of the binary.
 """
+
 import itertools
 import json
 import math
@@ -80,8 +81,14 @@ def check_spend(prometheus: "Prometheus", blue: "Cluster", green: "Cluster", pro
         # reading only the first of them.
         selector = f'haltgate_spend_usd_total{{cluster="{cluster.name}"}}'
         settled = f"count(sum by (instance) ({selector}) == sum by (instance) ({selector} offset 14s))"
-        wait_until("the counters have settled", TIMEOUT, lambda: prometheus.values(settled) == [len(cluster.running())]
-                   and max(prometheus.values(f"sum by (instance) ({selector})")) > charged - 1e-6)
+        wait_until(
+            "the counters have settled",
+            TIMEOUT,
+            lambda: (
+                prometheus.values(settled) == [len(cluster.running())]
+                and max(prometheus.values(f"sum by (instance) ({selector})")) > charged - 1e-6
+            ),
+        )
         counters = prometheus.values(f"sum by (instance) ({selector})")
         expect(max(counters) < charged + 1e-6, f"{phase}: the nodes count {counters}, but {cluster.name} charged {charged}")
         for panel in ["Spend", "Spend (1 h)", "Spend (24 h)", "Top organizations", "Top models"]:
@@ -395,15 +402,26 @@ class Prometheus:
             "haltgate": [{"targets": cluster.metrics_addresses(), "labels": {"cluster": cluster.name}} for cluster in clusters],
             "haltgate-proxies": [{"targets": [proxies.model, proxies.mcp], "labels": {"cluster": clusters[0].name}}],
         }
-        (workdir / "prometheus.json").write_text(json.dumps({
-            "global": {"scrape_interval": "2s", "evaluation_interval": "5s"},
-            "rule_files": [str(RULES)],
-            "scrape_configs": [{"job_name": name, "static_configs": targets} for name, targets in jobs.items()],
-        }))
-        spawn("prometheus", [
-            "prometheus", f"--config.file={workdir}/prometheus.json", f"--storage.tsdb.path={workdir}/tsdb",
-            f"--web.listen-address={self.url.removeprefix('http://')}", f"--web.external-url={self.url}", f"--web.user-assets={ROOT}/docs",
-        ])
+        (workdir / "prometheus.json").write_text(
+            json.dumps(
+                {
+                    "global": {"scrape_interval": "2s", "evaluation_interval": "5s"},
+                    "rule_files": [str(RULES)],
+                    "scrape_configs": [{"job_name": name, "static_configs": targets} for name, targets in jobs.items()],
+                }
+            )
+        )
+        spawn(
+            "prometheus",
+            [
+                "prometheus",
+                f"--config.file={workdir}/prometheus.json",
+                f"--storage.tsdb.path={workdir}/tsdb",
+                f"--web.listen-address={self.url.removeprefix('http://')}",
+                f"--web.external-url={self.url}",
+                f"--web.user-assets={ROOT}/docs",
+            ],
+        )
         wait_for_url(f"{self.url}/-/ready")
         targets = sum(len(group["targets"]) for groups in jobs.values() for group in groups)
         wait_until("Prometheus has scraped every target", TIMEOUT, lambda: self.values("sum(up)") == [targets])

@@ -5,6 +5,7 @@ Every metric, label and label value that they use must be documented, every aler
 and a runbook, and no query may mix the data of two clusters. The script prints all problems that it
 finds.
 """
+
 import json
 import re
 import sys
@@ -67,8 +68,7 @@ def check_expression(context: str, expression: str, text: str = "") -> None:
     used_labels = re.findall(r"(?:\$labels\.|\{\{)(\w+)", text)
 
     def visit(node: promql.Expr) -> None:
-        """Collects the labels that one syntax node uses, and checks the node if it is a selector.
-        """
+        """Collects the labels that one syntax node uses, and checks the node if it is a selector."""
         modifier = getattr(node, "modifier", None)
         if isinstance(node, promql.AggregateExpr) and modifier:
             used_labels.extend(modifier.labels)
@@ -121,9 +121,7 @@ rules = [rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule 
 alerts = {rule["alert"]: rule for rule in rules if "alert" in rule}
 # The name of a recorded series starts with the label that it keeps, as in `LABEL:METRIC:OPERATION`.
 SERIES |= {rule["record"]: {"cluster", *rule["record"].split(":")[:-2]} for rule in rules if "record" in rule}
-tests = [
-    test for file in (ROOT / "deploy/prometheus/tests").glob("*.yaml") for test in yaml.safe_load(file.read_text())["tests"]
-]
+tests = [test for file in (ROOT / "deploy/prometheus/tests").glob("*.yaml") for test in yaml.safe_load(file.read_text())["tests"]]
 
 # Check that the rules and their tests use only documented metrics.
 for rule in rules:

@@ -1,4 +1,5 @@
 """Helpers that the tests of the alerts and dashboards share."""
+
 import json
 import socket
 import sys

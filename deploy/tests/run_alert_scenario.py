@@ -12,6 +12,7 @@ RUNBOOK  Injects the runbook's fault, waits for its alerts, runs its commands an
 HALTGATE_BIN is the path of the binary. Host commands such as systemctl, journalctl and chronyc are
 simulated.
 """
+
 import json
 import os
 import re
@@ -141,12 +142,16 @@ alertmanager_config = yaml.safe_load((ROOT / "deploy/prometheus/alertmanager.yml
 alertmanager_config["receivers"][0]["webhook_configs"][0]["url"] = f"http://127.0.0.1:{receiver.server_port}/"
 alertmanager_config["route"] |= {"group_wait": "1s", "group_interval": "1s"}
 (workdir / "alertmanager.yaml").write_text(yaml.safe_dump(alertmanager_config))
-(workdir / "prometheus.yaml").write_text(yaml.safe_dump({
-    "global": {"scrape_interval": "5s", "evaluation_interval": "5s"},
-    "rule_files": [str(RULES)],
-    "alerting": {"alertmanagers": [{"static_configs": [{"targets": [alertmanager]}]}]},
-    "scrape_configs": [{"job_name": "haltgate", "file_sd_configs": [{"files": [f"{workdir}/targets.json"]}]}],
-}))
+(workdir / "prometheus.yaml").write_text(
+    yaml.safe_dump(
+        {
+            "global": {"scrape_interval": "5s", "evaluation_interval": "5s"},
+            "rule_files": [str(RULES)],
+            "alerting": {"alertmanagers": [{"static_configs": [{"targets": [alertmanager]}]}]},
+            "scrape_configs": [{"job_name": "haltgate", "file_sd_configs": [{"files": [f"{workdir}/targets.json"]}]}],
+        }
+    )
+)
 
 
 def set_targets(*targets: int) -> None:
@@ -198,7 +203,11 @@ def foreign_data_directory() -> None:
     own_entry = next(member for member in members if "id = 3" in member).split("[timing]")[0]
     (cluster_dir / "single-node.toml").write_text(f"{head}[cluster]\nbootstrap = true\n\n[[cluster.members]]{own_entry}")
     start(3, cluster_dir / "single-node.toml")
-    wait_until("node 3 has bootstrapped its own cluster", 30, lambda: "haltgate_ready 1" in run(f"curl -s http://{nodes[3]['http']}/metrics || true"))
+    wait_until(
+        "node 3 has bootstrapped its own cluster",
+        30,
+        lambda: "haltgate_ready 1" in run(f"curl -s http://{nodes[3]['http']}/metrics || true"),
+    )
     cluster.stop(3)
     start(3)
 
@@ -219,7 +228,9 @@ def disk_full(factor: float = 2) -> None:
     config = cluster_dir / "node-3.toml"
     (cluster_dir / "before.toml").write_text(config.read_text())
     free = os.statvfs(cluster_dir)
-    config.write_text(config.read_text().replace("[listen]", f"min_free_disk_mib = {int(free.f_bavail * free.f_frsize * factor) >> 20}\n\n[listen]", 1))
+    config.write_text(
+        config.read_text().replace("[listen]", f"min_free_disk_mib = {int(free.f_bavail * free.f_frsize * factor) >> 20}\n\n[listen]", 1)
+    )
     systemctl("restart")
 
 
@@ -320,7 +331,9 @@ def expiring_api_key() -> None:
     """Uses a key that is valid for just over seven days. The nodes count keys every five minutes."""
     key = json.loads(run("haltgate access api-key issue org/acme/agent/bot-1 --ttl 604801s --output json"))["key"]
     examples["KEY_ID"] = key.split("_")[1]
-    run(f"curl -fsS --cacert {layout['ca']} -H 'x-api-key: {key}' -H 'idempotency-key: old' --json '{{}}' https://{nodes[1]['https']}/v1/sessions")
+    run(
+        f"curl -fsS --cacert {layout['ca']} -H 'x-api-key: {key}' -H 'idempotency-key: old' --json '{{}}' https://{nodes[1]['https']}/v1/sessions"
+    )
     wait_until("a node has counted the key", 330, lambda: has_result(ALERTS["HaltgateApiKeysExpiring"]["expr"]))
 
 
@@ -374,7 +387,9 @@ SCENARIOS = {
 REPAIRS = {
     "disk": restore_disk_limit,
     "limits": restore_disk_limit,
-    "api-keys": lambda: wait_until("every node has counted the keys again", 330, lambda: has_result("max(haltgate_api_keys_expiring) == 0")),
+    "api-keys": lambda: wait_until(
+        "every node has counted the keys again", 330, lambda: has_result("max(haltgate_api_keys_expiring) == 0")
+    ),
     "metrics-absent": lambda: set_targets(*nodes),
     "channels": lambda: (workdir / "channel-fails").unlink(),
     "audit-log": lambda: run(f"rmdir {cluster_dir}/data-?/audit.retired"),
@@ -508,15 +523,35 @@ try:
     set_targets(*nodes)
     with (workdir / "prometheus.log").open("w") as log:
         processes["prometheus"] = subprocess.Popen(
-            ["prometheus", f"--config.file={workdir}/prometheus.yaml", f"--storage.tsdb.path={workdir}/tsdb", f"--web.listen-address={prometheus}"],
-            stdout=log, stderr=log)
+            [
+                "prometheus",
+                f"--config.file={workdir}/prometheus.yaml",
+                f"--storage.tsdb.path={workdir}/tsdb",
+                f"--web.listen-address={prometheus}",
+            ],
+            stdout=log,
+            stderr=log,
+        )
         # Debian's Alertmanager reads its templates only from /usr/share, so bind-mount them there.
         share = Path(shutil.which("prometheus-alertmanager")).parents[1] / "share"
         processes["alertmanager"] = subprocess.Popen(
-            ["unshare", "--map-root-user", "--mount", "sh", "-c", 'mount --bind "$0" /usr/share && exec "$@"', share,
-             "prometheus-alertmanager", f"--config.file={workdir}/alertmanager.yaml", f"--storage.path={workdir}/alerts",
-             f"--web.listen-address={alertmanager}", "--cluster.listen-address="],
-            stdout=log, stderr=log)
+            [
+                "unshare",
+                "--map-root-user",
+                "--mount",
+                "sh",
+                "-c",
+                'mount --bind "$0" /usr/share && exec "$@"',
+                share,
+                "prometheus-alertmanager",
+                f"--config.file={workdir}/alertmanager.yaml",
+                f"--storage.path={workdir}/alerts",
+                f"--web.listen-address={alertmanager}",
+                "--cluster.listen-address=",
+            ],
+            stdout=log,
+            stderr=log,
+        )
     threading.Thread(target=generate_traffic, daemon=True).start()
     for name, address in {"Prometheus": prometheus, "Alertmanager": alertmanager}.items():
         ready = ["curl", "-sf", "-o", "/dev/null", f"http://{address}/-/ready"]

@@ -45,9 +45,7 @@ def settlements(since):
     """Yields the audit entries that record the cost of a call, oldest first."""
     token = ""
     while True:
-        page = request(
-            "audit/search", kind="settlement", since_ns=since, oldest_first=True, page_token=token
-        )
+        page = request("audit/search", kind="settlement", since_ns=since, oldest_first=True, page_token=token)
         if page["index_problem"]:
             raise OSError(page["index_problem"])
         yield from page["hits"]

@@ -30,7 +30,9 @@ def release(tmp_path, monkeypatch, request):
     failures = request.session.testsfailed
     yield release
     if request.session.testsfailed > failures:
-        print(release.attempt("kubectl get pods; kubectl logs -l app.kubernetes.io/name=haltgate --prefix --tail 25 --ignore-errors").stdout)
+        print(
+            release.attempt("kubectl get pods; kubectl logs -l app.kubernetes.io/name=haltgate --prefix --tail 25 --ignore-errors").stdout
+        )
     release.run(f"kubectl delete namespace {release.namespace} --wait=false")
 
 
@@ -60,7 +62,11 @@ def volumes(request, release):
 @pytest.fixture
 def bucket(release):
     """Starts SeaweedFS with the bucket `backups`, and stores its credentials in a Secret."""
-    identity = {"name": "test", "credentials": [{"accessKey": "test", "secretKey": "secret"}], "actions": ["Admin", "Read", "Write", "List"]}
+    identity = {
+        "name": "test",
+        "credentials": [{"accessKey": "test", "secretKey": "secret"}],
+        "actions": ["Admin", "Read", "Write", "List"],
+    }
     (release.directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
     (release.directory / "s3").mkdir()
     url = f"http://{HOST_ADDRESS}:8333"

@@ -111,7 +111,9 @@ def test_custom_values_with_provisioning_and_the_proxy(release):
 def test_own_certificates(release):
     release.follow("docs/reference/helm-chart.md", "Use your own certificates")
     release.helm(tls={"secret": "haltgate-tls"}, proxy={"enabled": True})
-    release.run(f"curl -fsS --cacert pki/ca.crt --connect-to ::{release.address('haltgate-proxy')}: https://{release.proxy_host}:4000/readyz")
+    release.run(
+        f"curl -fsS --cacert pki/ca.crt --connect-to ::{release.address('haltgate-proxy')}: https://{release.proxy_host}:4000/readyz"
+    )
     assert "ALLOW" in release.admin(f"call search --cost 0.01 --api-key {release.issue_key()}")
     assert list(release.secret("haltgate-ca")) == ["cluster-id"]
 

@@ -93,7 +93,9 @@ def test_autoscaled_proxies_serve_the_example_agent_after_a_renewal(release, req
 
         # A new controller does not undo an admin's deletion of the issuer.
         release.admin("access issuer delete helm-chart")
-        release.run(f"kubectl rollout restart deploy/haltgate-controller; kubectl rollout status deploy/haltgate-controller --timeout {TIMEOUT}s")
+        release.run(
+            f"kubectl rollout restart deploy/haltgate-controller; kubectl rollout status deploy/haltgate-controller --timeout {TIMEOUT}s"
+        )
         assert "Hello." not in send()
 
 

@@ -117,9 +117,7 @@ def test_report_with_a_duplicate_key_is_rejected(dev_node: DevNode) -> None:
     ],
 )
 def test_invalid_field_values_are_rejected(dev_node: DevNode, member: str) -> None:
-    response = post(
-        dev_node, CALLS, request_body().replace("{", f"{{{member},", 1)
-    )
+    response = post(dev_node, CALLS, request_body().replace("{", f"{{{member},", 1))
     assert (response.status, response.headers["content-type"]) == (400, "application/problem+json")
 
 
@@ -130,9 +128,7 @@ def test_numbers_beyond_2_to_the_53_are_not_rounded(dev_node: DevNode) -> None:
         ("-0", "ALLOW"),
     ):
         assert (
-            post(dev_node, CALLS, request_body(f'{{"n":{number}}}', "pay")).body[
-                "verdict"
-            ]
+            post(dev_node, CALLS, request_body(f'{{"n":{number}}}', "pay")).body["verdict"]
             == verdict
         )
 
@@ -273,6 +269,4 @@ def test_idle_connections_do_not_block_other_clients(dev_node: DevNode) -> None:
             # The first 501 connections complete the TLS handshake, and the others never start it.
             idle.enter_context(connect(dev_node) if index > 500 else RawConnection(dev_node).socket)
             if not index % 500:
-                assert allows_tool(
-                    post(dev_node, CALLS, request_body(f'{{"n":{index}}}'))
-                )
+                assert allows_tool(post(dev_node, CALLS, request_body(f'{{"n":{index}}}')))
