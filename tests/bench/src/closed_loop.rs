@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::call_generator::{Call, Calls};
-use crate::measurements::Measurements;
+use crate::measurements::{Measurements, Verdict};
 
 /// How long calls are sent before the measurement starts, as the workload specifies.
 pub const WARMUP: Duration = Duration::from_secs(2);
@@ -16,15 +16,6 @@ pub trait Decider: Send {
     /// Sends one call and returns its verdict. Returns `None` if the target makes no decisions, as
     /// in the echo baseline.
     fn decide(&mut self, call: Call) -> impl Future<Output = Result<Option<Verdict>, Self::Error>> + Send;
-}
-
-/// The decision of the system under test for one call.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
-    /// Whether the call may run.
-    pub allows: bool,
-    /// The reason string, such as `budget_exhausted`.
-    pub reason: String,
 }
 
 /// Sends calls one at a time until `end`. Calls that are sent before `start` are the warm-up.

@@ -41,8 +41,8 @@ pub use self::options::Options;
 use self::resource_usage::ResourceUsage;
 use self::sessions::Sessions;
 use crate::call_generator::{Call, Calls, Pool, SharedCounters};
-use crate::closed_loop::{Decider, Verdict, run_closed_loop};
-use crate::measurements::Measurements;
+use crate::closed_loop::{Decider, run_closed_loop};
+use crate::measurements::{Measurements, Verdict};
 
 /// The maximum number of in-flight calls per connection in an open loop. Further calls are delayed,
 /// and the delay counts toward their latency.

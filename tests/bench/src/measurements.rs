@@ -4,7 +4,15 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use crate::call_generator::Pool;
-use crate::closed_loop::Verdict;
+
+/// The decision of the system under test for one call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Verdict {
+    /// Whether the call may run.
+    pub allows: bool,
+    /// The reason string, such as `budget_exhausted`.
+    pub reason: String,
+}
 
 /// The measurements of one connection, or of a whole run after merging.
 #[derive(Debug, Default)]

@@ -1,10 +1,6 @@
 //! Tests that an approval is bound to the subagent and the tags of its call.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a panic in a helper fails the test"
-)]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use haltgate_conversions::admin::approval::info_digest;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;

@@ -1,7 +1,11 @@
 //! Tests that ordinary work passes under the default settings, and that the preset `sp1` restores
 //! the stricter behavior of the SP/1.0 protocol.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a panic in a helper fails the test"
+)]
 
 use haltgate_protocol::guard_config;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;

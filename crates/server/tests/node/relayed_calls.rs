@@ -1,7 +1,11 @@
 //! Tests of the calls that a program relays for a model. A model retries a call with a new ID, and
 //! learns the reason for a denial from `model_message`.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a panic in a helper fails the test"
+)]
 
 use haltgate_protocol::guard_config;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;

@@ -4,7 +4,11 @@
 //! The golden scripts of the state machine cover expiry, deletion and restores, which need control
 //! over the clock.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a panic in a helper fails the test"
+)]
 
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;

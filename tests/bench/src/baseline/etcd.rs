@@ -22,7 +22,8 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use tonic_prost::ProstCodec;
 
 use crate::call_generator::{Call, Pool};
-use crate::closed_loop::{Decider, Verdict};
+use crate::closed_loop::Decider;
+use crate::measurements::Verdict;
 
 use super::Error;
 

@@ -10,7 +10,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 
 use crate::call_generator::{Call, Pool};
-use crate::closed_loop::{Decider, Verdict};
+use crate::closed_loop::Decider;
+use crate::measurements::Verdict;
 
 use super::Error;
 

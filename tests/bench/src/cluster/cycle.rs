@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::error::BenchError;
 use crate::call_generator::{Call, Pool};
-use crate::closed_loop::Verdict;
+use crate::measurements::Verdict;
 use crate::sdk_requests::SdkCall;
 
 /// The estimate and the reported cost of a call, in US dollars.
