@@ -149,10 +149,6 @@ impl Calls {
     }
 
     /// Generates the next call.
-    #[expect(
-        clippy::should_implement_trait,
-        reason = "the sequence is infinite, so an Option would always be Some"
-    )]
     pub fn next(&mut self) -> Call {
         let (session_random, call_random) = (self.next_random(), self.next_random());
         self.sequence = self.sequence.wrapping_add(1);
