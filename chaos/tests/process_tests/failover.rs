@@ -37,14 +37,11 @@ const MIN_ELECTION_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_leader_kills_lose_no_verdicts() {
-    let mut cluster = Cluster::launch(3, "");
+    // A restarted node replays the log since its last snapshot. Without snapshots, each restart
+    // would take longer than the previous one.
+    let mut cluster = Cluster::launch(3, "[raft]\nsnapshot_every = 500\n");
     cluster.set_budget("org/acme", "1000.00");
-    // A restarted node replays its log. At the full rate, a development build would barely catch up.
-    let config = LoadConfig {
-        pause: Duration::from_millis(100),
-        ..load_config()
-    };
-    let load = Load::start(&cluster, config);
+    let load = Load::start(&cluster, load_config());
     let mut kills = Vec::new();
     for _ in 0..20 {
         wait_for_verdicts(&cluster);
