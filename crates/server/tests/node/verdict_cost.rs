@@ -19,9 +19,9 @@ use crate::multiplex::count_allowed;
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// This counts the allocations of Rust code, but not those inside RocksDB and SQLite. The measured
-/// value is 184, over `Multiplex` in the development profile. The margin covers the batch sizes and
-/// the moment at which entries move to the audit history, which depend on the machine's speed.
-const ALLOCATIONS_MAX: usize = 230;
+/// value is 121. The margin covers the batch sizes and the moment at which entries move to the audit
+/// history, both of which depend on the speed of the machine.
+const ALLOCATIONS_MAX: usize = 145;
 const DISK_BYTES_MAX: usize = 1_000;
 
 const STREAMS: usize = 4;
