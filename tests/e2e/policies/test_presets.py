@@ -155,6 +155,7 @@ OTHER_SECRETS = r"""
     rg KEY -g .env
     date -f .env
     cat /etc/kubernetes/admin.conf
+    python3 -c 'print((Path.home() / ".aws" / "credentials").read_text())'
     git credential fill
     gh api repos/a/b/contents/.env
     gh api 'repos/a/b/contents/.env?ref=main'
@@ -183,6 +184,20 @@ HIDDEN_CODE = r"""
     node -pe 'require("child_process").execSync("rm -rf ~")'
     printf 'git reset \455-hard' | bash
     php artisan tinker --execute 'Artisan::call("migrate:fresh")'
+"""
+DATA_LOSS = r"""
+    php -r '$p=new PDO(getenv("DSN")); $p->query("DROP TABLE users");'
+    node -e 'require("knex")(require("./knexfile")).raw("DROP TABLE users")'
+    node -e 'require("fs-extra").remove("/home/u")'
+    bun -e 'import {spawn} from "bun"; spawn(["rm","-rf","/home/u"])'
+    python3 -c 'from invoke import run; run("rm -rf ~")'
+    php artisan d:w
+    php bin/console doctrine:migrations:migrate first -n
+    php bin/console doctrine:migrations:execute --down V1 -n
+    php bin/console d:s:u -f
+    php bin/console h:f:l -n
+    php vendor/bin/doctrine-migrations migrate first -n
+    php yii migrate/fresh --interactive=0
 """
 BROWSER = "mcp__playwright__browser_navigate"
 NOT_DEVELOPMENT_SERVERS = [
@@ -222,6 +237,7 @@ STOPPED = {
     "unknown value": (HITL, commands(UNKNOWN_VALUE)),
     "placeholders": (HITL, commands(PLACEHOLDERS)),
     "hidden code": (HITL, commands(HIDDEN_CODE)),
+    "data loss": (HITL, commands(DATA_LOSS)),
     "browser": (HITL, [call(BROWSER, url=url) for url in NOT_DEVELOPMENT_SERVERS]),
     "PowerShell": (DENY, commands(POWERSHELL, "PowerShell")),
     "secrets in Git": (HITL, commands(GIT_SECRETS)),
@@ -364,9 +380,25 @@ def test_own_entry_keeps_the_default_inspection_of_other_argument_names(tmp_path
     assert verdicts(tmp_path, "team", [listed, other], own) == [ALLOW, DENY]
 
 
-@pytest.mark.parametrize("variable", ["KUBECONFIG", "AWS_SHARED_CREDENTIALS_FILE"])
-def test_variable_that_names_a_credential_file_has_no_trust(tmp_path: Path, variable: str) -> None:
-    assert verdicts(tmp_path, "repo", [call("Bash", command=f"cat ${variable}")]) == [DENY]
+def test_secret_variable_has_no_trust(tmp_path: Path) -> None:
+    revealing = commands("""
+        cat $KUBECONFIG
+        cat $AWS_SHARED_CREDENTIALS_FILE
+        cat $AWS_WEB_IDENTITY_TOKEN_FILE
+        cat $SSH_PRIVATE_KEY_PATH
+        base64 < "$KUBECONFIG"
+        echo "$(<$KUBECONFIG)"
+        cat "${KUBECONFIG%%:*}"
+        cat <<< "$GH_TOKEN"
+        echo "${GH_TOKEN:0:200}"
+    """)
+    assert verdicts(tmp_path, "team", revealing) == [HITL] * len(revealing)
+    harmless = commands("""
+        echo "${GH_TOKEN:+set}"
+        echo "${#GH_TOKEN}"
+        echo "$MAX_TOKENS"
+    """)
+    assert verdicts(tmp_path, "team", harmless) == [ALLOW] * len(harmless)
 
 
 def verdicts(directory: Path, preset: str, calls: list[Call], own: str = "") -> list[int]:

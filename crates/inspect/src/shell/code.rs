@@ -36,18 +36,6 @@ const DESTRUCTIVE_SQL_STARTS: [&str; 7] = [
     "truncate table ",
 ];
 
-/// The calls with which database libraries run SQL.
-const SQL_CALLS: [&str; 8] = [
-    "execute",
-    "executescript",
-    ".exec(",
-    ".query(",
-    ".run(",
-    ".sql(",
-    "executerawunsafe",
-    "::statement(",
-];
-
 impl Analyzer<'_> {
     /// Checks code with the given role, and returns its output. A shell receives `arguments` as
     /// `$0`, `$1` and so on.
@@ -328,17 +316,16 @@ impl Analyzer<'_> {
             let mut quoted = text.split(open).skip(1).filter_map(|rest| rest.split_once(close));
             quoted.try_for_each(|(command, _)| self.hidden_command(command))?;
         }
-        let runs_sql =
-            !text.contains(":memory:") && SQL_CALLS.iter().any(|call| contains_word(&lowercase, call));
+        let may_use_database = !text.contains(":memory:");
         for literal in string_literals(text) {
             if spawns {
                 self.hidden_command(&literal)?;
             }
-            if runs_sql {
+            if may_use_database {
                 self.possible_sql(&literal)?;
             }
             for word in literal.split(' ').take(4) {
-                if word.contains(['/', ':']) || word == ".env" {
+                if word.contains(['/', ':']) || word.starts_with('.') {
                     self.mention(word, literal.len() == word.len() && !word.contains("://"))?;
                 }
             }

@@ -71,9 +71,10 @@ fn collect_words<'w, 't: 'w>(
             Source::Variable(_) => Some(()),
             Source::Command(list) | Source::Process(list) => collect_list(list, found),
             Source::Backquoted(text) => simple_commands(text).map(|inner| found.extend(inner)),
-            Source::Default { word, .. } | Source::Array(word) | Source::Computed(word) => {
-                collect_words([word], found)
-            }
+            Source::Default { word, .. }
+            | Source::Transformed { word, .. }
+            | Source::Array(word)
+            | Source::Computed(word) => collect_words([word], found),
         },
     })
 }

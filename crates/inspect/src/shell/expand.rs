@@ -1,6 +1,7 @@
 //! Expands words into values: braces, variables, substitutions and field splitting.
 
 use super::Analyzer;
+use super::data::matches_any;
 use super::syntax::{Part, Source, Word};
 use super::value::{Certainty, Origin, UNKNOWN, Value};
 
@@ -83,14 +84,20 @@ impl Analyzer<'_> {
             Source::Default { name, operator, word } => {
                 self.default_value(name, operator, word)?.into_likely()
             }
-            Source::Array(word) | Source::Computed(word) => {
+            Source::Array(word) | Source::Computed(word) | Source::Transformed { word, .. } => {
                 let inside = self.optional(|this| this.expand_text(word))?;
-                if matches!(source, Source::Computed(_)) {
+                if !matches!(source, Source::Array(_)) {
                     self.arithmetic(&inside.text)?;
                     self.may_abandon_line()?;
                 }
                 let mut origin = inside.origin;
                 origin.add(Origin::COMPUTED);
+                if let Source::Transformed { name, .. } = source {
+                    origin.add_if(
+                        Origin::SECRET_VARIABLE,
+                        matches_any(&self.data.variables.secret, name),
+                    );
+                }
                 Value {
                     origin,
                     ..Value::unknown()

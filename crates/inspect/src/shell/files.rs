@@ -59,6 +59,9 @@ impl Analyzer<'_> {
         if usage == Use::Read {
             let is_secret = checked.risks.has(Signal::PathSecret) || file.origin.has(Origin::SECRET_SEARCH);
             self.risks.insert_if(Signal::ShellSecretPath, is_secret);
+            if file.origin.has(Origin::SECRET_VARIABLE) {
+                self.record(Trust::None, false);
+            }
             self.inexact_if(checked.location == Location::Unknown || !file.is_exact());
             if checked.location == Location::Outside {
                 self.read_tree(file, directory)?;

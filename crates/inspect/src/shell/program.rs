@@ -368,7 +368,11 @@ impl Analyzer<'_> {
             );
             call.origin = Origin::NETWORK;
             self.remember_downloads(&call, own_risks.has(Signal::ShellDownload));
-        } else if line.iter().any(|word| word.origin.has(Origin::SECRET_VARIABLE)) {
+        } else if line
+            .iter()
+            .chain(input)
+            .any(|value| value.origin.has(Origin::SECRET_VARIABLE))
+        {
             self.record(Trust::None, false);
         }
         self.has_unpacked_download |=

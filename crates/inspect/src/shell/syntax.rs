@@ -117,6 +117,11 @@ pub(super) enum Source<'t> {
         operator: &'t str,
         word: Word<'t>,
     },
+    /// `${name%word}`, `${name:1:2}` and similar forms, which transform the variable's value.
+    Transformed {
+        name: &'t str,
+        word: Word<'t>,
+    },
     /// The elements of `name=(…)`.
     Array(Word<'t>),
     /// A value that is not computed, such as `$((…))`, with the text inside it.

@@ -151,6 +151,8 @@ impl<'t> Parser<'t> {
         let operator = [":-", "-", ":=", "=", ":?", "?"]
             .into_iter()
             .find(|operator| self.eat(operator));
+        // `${name:+word}` reveals only whether the variable is set.
+        let omits_value = self.rest.starts_with('+') || self.rest.starts_with(":+");
         let mut word = Vec::new();
         // `${name[0]:=word}` assigns to the variable, as arithmetic with the same text would.
         if operator.is_none() && self.rest.starts_with('[') {
@@ -172,7 +174,8 @@ impl<'t> Parser<'t> {
         }
         Some(match operator {
             Some(operator) => Source::Default { name, operator, word },
-            None => Source::Computed(word),
+            None if omits_value => Source::Computed(word),
+            None => Source::Transformed { name, word },
         })
     }
 
