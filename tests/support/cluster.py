@@ -98,6 +98,10 @@ class HttpResponse(NamedTuple):
 class DisposableNode(Node):
     """A node that is killed at the end of its `with` block, because a shutdown takes a second."""
 
+    def __init__(self, binary: str, directory: Path) -> None:
+        with mock.patch.dict(os.environ, LONG_DEADLINE):
+            super().__init__(binary, directory)
+
     def __exit__(self, *_: object) -> None:
         if self._shell.poll() is None:
             with suppress(ProcessLookupError):
@@ -120,8 +124,7 @@ class DevNode(DisposableNode, ClusterAdmin):
         directory = Path(tempfile.mkdtemp(prefix="haltgate-"))
         if settings:
             LocalCluster(directory, f"[cluster]\nbootstrap = true\n{settings}", nodes=1)
-        with mock.patch.dict(os.environ, LONG_DEADLINE):
-            super().__init__(BINARY, directory)
+        super().__init__(BINARY, directory)
         self.endpoints = self.info["grpc"]
         self.tls = ssl.create_default_context(cafile=self.ca)
         self.put_guard("")

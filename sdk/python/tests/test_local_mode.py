@@ -392,6 +392,8 @@ def test_evaluate_keeps_state_between_calls() -> None:
     assert [call.verdict for call in result.calls] == ["ALLOW", "ALLOW", "DENY"]
     assert result.reason == "budget_overrun"
     assert haltgate.evaluate([("shell", {"command": "rm -rf /"})]).verdict == "DENY"
+    with pytest.raises(ValueError, match="no key verdict"):
+        haltgate.evaluate([{"tool": "search", "verdict": "DENY"}])
 
 
 def test_exported_audit_log_verifies_until_it_is_changed(tmp_path: Path) -> None:

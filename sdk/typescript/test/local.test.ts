@@ -487,6 +487,8 @@ test("evaluate returns the verdict of each call", async () => {
   assert.equal((await haltgate.evaluate(["rm -rf /"])).reason, "policy:shell.delete_root");
   assert(!(await haltgate.evaluate(["rm -rf /"], { limits: ASK })).allowed);
   assert((await haltgate.evaluate(["rm -rf /"], { defaultRules: false })).allowed);
+  const withVerdict = { tool: "search", verdict: "DENY" };
+  await assert.rejects(haltgate.evaluate([withVerdict]), /no option verdict/);
 });
 
 test("an exported audit log verifies only with its keys and without changes", async () => {

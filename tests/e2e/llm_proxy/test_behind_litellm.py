@@ -205,7 +205,11 @@ def test_halt_cuts_open_requests_and_holds_until_it_is_released(
 def test_client_receives_only_allowed_tool_calls(
     litellm: LiteLlm, provider: ModelServer, dev_node: DevNode, model: str, stream: bool
 ) -> None:
-    dev_node.put_guard('[[rules]]\nid = "no-payments"\ntools = ["pay"]\neffect = "deny"\n')
+    # The client never reports the tool's result, so a tool with a price would leave a hold.
+    dev_node.put_guard("""
+        prices.tool_prices = [{ tool = "search", cost_usd = 0 }]
+        rules = [{ id = "no-payments", tools = ["pay"], effect = "deny" }]
+    """)
     for tool, is_allowed in ("pay", False), ("search", True):
         provider.script = Reply(tool_calls=[ToolCall(tool)])
         status, body = litellm.send(model, stream)

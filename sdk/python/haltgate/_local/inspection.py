@@ -19,6 +19,8 @@ from haltgate._local.private_node import LocalClient, run_command, try_command
 from haltgate._params import dump_json, encode_params
 from haltgate._transport.http import StrPath
 
+_CALL_KEYS = ("tool", "params", "cost", "model", "tags")
+
 
 def check(
     text: str,
@@ -233,6 +235,8 @@ def _call_fields(call: Any) -> dict[str, Any]:
             fields = dict(call)
         case _:
             raise TypeError(f"each call must be a mapping, a pair or a string, not {call!r}")
+    if unknown := fields.keys() - _CALL_KEYS:
+        raise ValueError(f"a call has no key {min(unknown)}; its keys are {', '.join(_CALL_KEYS)}")
     if fields.get("cost") is not None:
         fields["cost"] = dollars("cost", fields["cost"])
     return fields | {"params": encode_params(fields.get("params") or {}).values}

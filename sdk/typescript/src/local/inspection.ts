@@ -221,6 +221,7 @@ function callFields(call: unknown): JsonObject {
   if (typeof call === "string") return { tool: "shell", params: { command: call } };
   if (Array.isArray(call) && call.length === 2) call = { tool: call[0], params: call[1] };
   if (!isRecord(call)) throw new TypeError("each call must be an object, a pair or a string");
+  checkOptions("a call", call, ["tool", "params", "cost", "model", "tags"]);
   const { params = {}, cost, ...fields } = call;
   return {
     ...(JSON.parse(JSON.stringify(fields)) as JsonObject),
