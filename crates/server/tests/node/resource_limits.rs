@@ -203,7 +203,9 @@ async fn burst_of_new_sessions_is_not_limited() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_stream_does_not_block_other_calls() {
     const REQUESTS: u64 = 5_000;
-    let node = TestNode::start("[limits]\nin_flight = 32768\n").await.unwrap();
+    // A slow machine would otherwise shed a part of the requests.
+    let limits = "[limits]\nin_flight = 32768\noverload_wait_ms = 0\n";
+    let node = TestNode::start(limits).await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let session_id = session.clone();
