@@ -80,8 +80,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "#[derive(serde::Serialize, serde::Deserialize)]\n#[serde(default, deny_unknown_fields)]";
         builder.type_attribute(format!(".shackle.v1.{name}"), derived);
     }
-    #[cfg(feature = "grpc")]
-    builder.service_generator(tonic_prost_build::configure().service_generator());
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     let guards = GUARD_MESSAGES.map(|(name, keys)| (format!("shackle.v1.{name}"), keys));
     let issuers = ISSUER_MESSAGES.map(|(name, keys)| (format!("haltgate.admin.v1.{name}"), keys));
@@ -105,8 +103,25 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .ok_or("Breakers")?;
     let fields = Vec::from_iter(breakers.fields().map(|field| field.name().to_owned()));
     println!("cargo::rustc-env=BREAKER_FIELDS={}", fields.join(","));
+    #[cfg(feature = "grpc")]
+    builder.service_generator(Box::new(Services));
     builder.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Generates a client for each service, and a server only for the peer protocol. A node serves the
+/// other services from the table in `rpc.rs`.
+#[cfg(feature = "grpc")]
+struct Services;
+
+#[cfg(feature = "grpc")]
+impl prost_build::ServiceGenerator for Services {
+    fn generate(&mut self, service: prost_build::Service, code: &mut String) {
+        let options = tonic_prost_build::configure().build_server(service.package == "haltgate.peer.v1");
+        let mut generator = options.service_generator();
+        generator.generate(service, code);
+        generator.finalize(code);
+    }
 }
 
 /// Returns the serde attribute for a field. Enums are serialized by name. An empty value is skipped

@@ -287,9 +287,12 @@ impl Client {
     async fn send<M: Unary>(&self, message: &M, timeout: Duration) -> Result<Response<M::Reply>, Status> {
         let authorization = self.authorization.as_ref();
         let policy = self.retry_policy(M::RPC, timeout);
-        let mut response = match self.is_multiplexed && matches!(M::RPC, Rpc::PreExec | Rpc::PostExec) {
-            true => self.pool.call_multiplexed(authorization, message, policy).await?,
-            false => self.pool.call_as(authorization, message, policy).await?,
+        // With `const`, the first branch is not compiled for other RPCs.
+        let mut response = if const { matches!(M::RPC, Rpc::PreExec | Rpc::PostExec) } && self.is_multiplexed
+        {
+            self.pool.call_multiplexed(authorization, message, policy).await?
+        } else {
+            self.pool.call_as(authorization, message, policy).await?
         };
         let request: &dyn Any = message;
         let reply: &mut dyn Any = response.get_mut();

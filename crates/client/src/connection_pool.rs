@@ -15,8 +15,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::future::select_ok;
+use futures::future::{BoxFuture, select_ok};
 use futures::stream::FuturesUnordered;
+use haltgate_protocol::codec::{Bytes, BytesCodec, decode_response, encode};
 use haltgate_protocol::proto::haltgate::admin::v1::HaltsListRequest;
 use haltgate_protocol::rpc::{NOT_LEADER_HEADER, Rpc, ServerStreaming, Unary};
 use hyper_util::rt::TokioIo;
@@ -66,6 +67,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The API key or token of a request, if it has one.
 pub(crate) type Authorization<'a> = Option<&'a Bearer>;
+
+/// A future of an encoded response. It is boxed, because each crate that awaits an `async fn`
+/// compiles its body again.
+type ResponseFuture<'a> = BoxFuture<'a, Result<Response<Bytes>, Status>>;
 
 /// Connections to all nodes of a cluster. Each one is opened on first use, and reopened after a
 /// failure or a certificate renewal.
@@ -126,14 +131,15 @@ impl Attempt {
         Ok((grpc, request))
     }
 
-    /// Sends the message as a unary RPC.
-    async fn unary<M: Unary>(&self, message: &M) -> Result<Response<M::Reply>, Status> {
-        let (mut grpc, mut request) = self.prepare(message).await?;
-        let codec = ProstCodec::<M, M::Reply>::default();
-        let mut count = self.unanswered.attach(request.metadata_mut());
-        let result = grpc.unary(request, path(M::RPC), codec).await;
-        count.finish(&result);
-        result
+    /// Sends an encoded message as a unary RPC.
+    fn unary<'a>(&'a self, rpc: Rpc, message: &'a Bytes) -> ResponseFuture<'a> {
+        Box::pin(async move {
+            let (mut grpc, mut request) = self.prepare(message).await?;
+            let mut count = self.unanswered.attach(request.metadata_mut());
+            let result = grpc.unary(request, path(rpc), BytesCodec).await;
+            count.finish(&result);
+            result
+        })
     }
 
     /// Sends the message on a stream if possible, and otherwise as a unary RPC.
@@ -145,9 +151,9 @@ impl Attempt {
         {
             return result;
         }
-        let response = Box::pin(self.unary(message)).await?;
+        let response = self.unary(M::RPC, &encode(message)).await?;
         streams.open(channel, &self.authorization);
-        Ok(response)
+        decode_response(response)
     }
 }
 
@@ -335,8 +341,13 @@ impl Pool {
     /// Returns a permanent error immediately. On timeout, returns the last error that a node sent,
     /// or otherwise the last connection error.
     pub async fn call<M: Unary>(&self, message: &M, timeout: Duration) -> Result<M::Reply, Status> {
-        let response = self.send(None, message, RetryPolicy::within(timeout)).await;
-        response.map(Response::into_inner)
+        let response = self.call_encoded(M::RPC, encode(message), timeout).await?;
+        decode_response(response).map(Response::into_inner)
+    }
+
+    /// Works like [`Pool::call`], but takes and returns the protobuf encoding of the messages.
+    pub fn call_encoded(&self, rpc: Rpc, message: Bytes, timeout: Duration) -> ResponseFuture<'_> {
+        self.send(None, rpc, message, RetryPolicy::within(timeout))
     }
 
     /// Sends an agent's request like [`Pool::call`], and returns the response with its metadata.
@@ -346,8 +357,9 @@ impl Pool {
         message: &M,
         policy: RetryPolicy,
     ) -> Result<Response<M::Reply>, Status> {
-        let response = self.send(authorization, message, policy).await;
+        let response = self.send(authorization, M::RPC, encode(message), policy).await;
         response
+            .and_then(decode_response)
             .inspect(|response| self.follow_leader_hint(response))
             .inspect_err(|status| self.unanswered.record_failure(M::RPC, status))
     }
@@ -386,19 +398,32 @@ impl Pool {
         });
     }
 
-    /// Sends a unary request with retries. For a stop command, it starts one retry loop per node,
-    /// each `HEDGE_DELAY` after the previous one.
-    async fn send<M: Unary>(
+    /// Sends a unary request with retries. Only stop commands are hedged.
+    fn send<'a>(
+        &'a self,
+        authorization: Authorization<'a>,
+        rpc: Rpc,
+        message: Bytes,
+        policy: RetryPolicy,
+    ) -> ResponseFuture<'a> {
+        Box::pin(async move {
+            let message = &message;
+            let invoke = |attempt: Attempt| async move { attempt.unary(rpc, message).await };
+            match rpc.is_stop() {
+                true => self.hedge(authorization, policy, invoke).await,
+                false => self.retry(None, authorization, policy, invoke).await,
+            }
+        })
+    }
+
+    /// Starts one retry loop per node, each `HEDGE_DELAY` after the previous one, and returns the
+    /// first success.
+    async fn hedge<Fut: Future<Output = Result<Response<Bytes>, Status>>>(
         &self,
         authorization: Authorization<'_>,
-        message: &M,
         policy: RetryPolicy,
-    ) -> Result<Response<M::Reply>, Status> {
-        let invoke = |attempt: Attempt| async move { attempt.unary(message).await };
-        // Only stop commands are hedged across all nodes.
-        if !M::RPC.is_stop() {
-            return self.retry(None, authorization, policy, invoke).await;
-        }
+        invoke: impl Fn(Attempt) -> Fut + Copy,
+    ) -> Result<Response<Bytes>, Status> {
         self.has_stop_command.store(true, Ordering::Relaxed);
         let (started, first) = (Instant::now(), self.preferred.load(Ordering::Relaxed));
         let mut in_flight: FuturesUnordered<_> = (0..self.endpoints.len())

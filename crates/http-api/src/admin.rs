@@ -4,7 +4,6 @@
 //! `POST /v1/admin/SERVICE/METHOD`. One handler serves all of them. It converts messages with the
 //! protobuf JSON mapping, so a new RPC needs no code here.
 
-mod codec;
 pub(crate) mod openapi;
 
 use std::sync::LazyLock;
@@ -17,6 +16,7 @@ use axum::http::uri::PathAndQuery;
 use axum::middleware::from_fn;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
+use haltgate_protocol::codec::{BytesCodec, encode};
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError, ValidationError};
 use prost_reflect::{
@@ -73,7 +73,8 @@ async fn call(rpc: Rpc, client: CallerClient, body: Body) -> Result<Response, Pr
     let mut message = parse(method.input(), &read_body(body).await?)?;
     set_request_id(&mut message, client.request_id()?)?;
 
-    let mut request = client.request(message);
+    let mut request = client.request(encode(&message));
+    drop(message);
     request.set_timeout(TIMEOUT);
     let mut headers = std::mem::take(request.metadata_mut()).into_headers();
     if let Some(value) = client.headers.get(TIMEOUT_HEADER) {
@@ -83,11 +84,10 @@ async fn call(rpc: Rpc, client: CallerClient, body: Body) -> Result<Response, Pr
 
     // The response comes from this process, and the RPC has already limited its size.
     let mut grpc = client.ready().await.max_decoding_message_size(usize::MAX);
-    let (path, codec) = (
-        PathAndQuery::from_static(rpc.route()),
-        codec::DynamicCodec(method.output()),
-    );
-    let reply = into_message(grpc.unary(request, path, codec).await)?;
+    let path = PathAndQuery::from_static(rpc.route());
+    let reply = into_message(grpc.unary(request, path, BytesCodec).await)?;
+    let reply = DynamicMessage::decode(method.output(), reply)
+        .map_err(|_| RpcError::internal("cannot decode the response"))?;
     let mut json = Vec::new();
     reply
         .serialize_with_options(&mut serde_json::Serializer::new(&mut json), &JSON_OPTIONS)

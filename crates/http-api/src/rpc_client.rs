@@ -7,9 +7,11 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::uri::PathAndQuery;
 use axum::http::{Extensions, HeaderMap, HeaderValue, Request, Response};
+use futures::future::BoxFuture;
 use haltgate_decision::RequestId;
+use haltgate_protocol::codec::{Bytes, BytesCodec, decode_response, encode};
 use haltgate_protocol::proto::shackle::v1::PostExecNotification;
-use haltgate_protocol::rpc::{ServerStreaming, Unary};
+use haltgate_protocol::rpc::{Rpc, ServerStreaming, Unary};
 use haltgate_protocol::{RpcError, ValidationError};
 use tonic::body::Body;
 use tonic::client::Grpc;
@@ -110,14 +112,23 @@ impl CallerClient {
     }
 
     async fn unary<M: Unary>(&self, message: M) -> Result<tonic::Response<M::Reply>, Status> {
-        let mut grpc = self.ready().await;
-        let path = PathAndQuery::from_static(M::RPC.route());
-        let codec = ProstCodec::<M, M::Reply>::default();
+        let encoded = encode(&message);
+        drop(message);
+        decode_response(self.call_encoded(M::RPC, encoded).await?)
+    }
+
+    /// The future is boxed so that other crates do not compile it again.
+    fn call_encoded(
+        &self,
+        rpc: Rpc,
+        message: Bytes,
+    ) -> BoxFuture<'_, Result<tonic::Response<Bytes>, Status>> {
         let mut request = self.request(message);
-        if M::RPC == haltgate_protocol::rpc::Rpc::GuardsSimulate {
+        if rpc == Rpc::GuardsSimulate {
             request.set_timeout(SIMULATION_TIMEOUT);
         }
-        grpc.unary(request, path, codec).await
+        let path = PathAndQuery::from_static(rpc.route());
+        Box::pin(async move { self.ready().await.unary(request, path, BytesCodec).await })
     }
 
     /// Calls a server-streaming RPC.

@@ -13,6 +13,8 @@ pub mod attribution;
 pub mod audit;
 pub mod audit_export;
 pub mod cert_chain_limit;
+#[cfg(feature = "grpc")]
+pub mod codec;
 pub mod enum_map;
 pub mod error;
 pub mod guard_config;

@@ -2,10 +2,10 @@
 //!
 //! Code that must handle every RPC passes a macro to [`rpcs!`](crate::rpcs), which invokes that
 //! macro with the table. This generates [`Rpc`] and the message traits in this module, and the role
-//! checks and gRPC service implementations in the server crate.
+//! checks and the calls to the handlers in the server crate.
 //!
 //! To add an RPC, add a row to the table and a handler to the server. The server does not compile
-//! if an RPC in the `.proto` files has no row, or if a row has no handler.
+//! if a row has no handler, and a test compares the table with the `.proto` files.
 
 pub use crate::proto::haltgate::admin::v1 as admin_v1;
 pub use crate::proto::haltgate::audit::v1 as audit_v1;
@@ -24,8 +24,8 @@ pub const UNANSWERED_CALLS_MAX: u32 = 100;
 
 /// Invokes the given macro with the table of RPCs.
 ///
-/// The header of each service consists of its full protobuf name, its generated trait and server
-/// type, the server module that contains its handlers, and the priority of its commands.
+/// The header of each service consists of its full protobuf name, the module of its messages,
+/// the server module that contains its handlers, and the priority of its commands.
 ///
 /// The row of each RPC consists of:
 ///
@@ -34,42 +34,41 @@ pub const UNANSWERED_CALLS_MAX: u32 = 100;
 /// 3. Its handler function and request type.
 /// 4. Its response type.
 /// 5. The roles that may call it, as a constant in the server's `auth::rbac` module.
-/// 6. Its kind: `one` (unary), `many` (server streaming) or `both` (bidirectional streaming). A
-///    streaming kind also names the stream type of the generated trait.
+/// 6. Its kind: `one` (unary), `many` (server streaming) or `both` (bidirectional streaming).
 #[macro_export]
 macro_rules! rpcs {
     ($read:ident) => {
         $read! {
-            "shackle.v1.ShackleDaemon" = shackle_v1::shackle_daemon_server::{ShackleDaemon, ShackleDaemonServer}, agent, Call {
+            "shackle.v1.ShackleDaemon" = shackle_v1, agent, Call {
                 Register              Register            register(RegisterRequest)                        RegisterResponse              AGENTS          one
                 PreExec               PreExec             pre_exec(PreExecRequest)                         PreExecResponse               AGENTS          one
-                Multiplex             Multiplex           multiplex(MultiplexRequest)                      MultiplexResponse             SETTLE          both(MultiplexStream)
+                Multiplex             Multiplex           multiplex(MultiplexRequest)                      MultiplexResponse             SETTLE          both
                 PostExec              PostExec            post_exec(PostExecNotification)                  Empty                         SETTLE          one
                 Heartbeat             Heartbeat           heartbeat(Heartbeat)                             HeartbeatAck                  SETTLE          one
                 GetSessionState       GetSessionState     get_session_state(GetSessionStateRequest)        SessionState                  AGENTS          one
                 ListBalances          ListBalances        list_balances(ListBalancesRequest)               ListBalancesResponse          AGENTS          one
                 EndSession            EndSession          end_session(EndSessionRequest)                   EndSessionResponse            AGENTS          one
                 Delegate              Delegate            delegate(DelegateRequest)                        DelegateResponse              AGENTS          one
-                WaitApproval          WaitApproval        wait_approval(WaitApprovalRequest)               WaitApprovalResponse          AGENTS          many(WaitApprovalStream)
-                WatchControl          WatchControl        watch_control(WatchControlRequest)               WatchControlResponse          AGENTS          many(WatchControlStream)
+                WaitApproval          WaitApproval        wait_approval(WaitApprovalRequest)               WaitApprovalResponse          AGENTS          many
+                WatchControl          WatchControl        watch_control(WatchControlRequest)               WatchControlResponse          AGENTS          many
                 UpdateWatch           UpdateWatch         update_watch(UpdateWatchRequest)                 UpdateWatchResponse           AGENTS          one
                 Redeem                Redeem              redeem(RedeemRequest)                            RedeemResponse                AGENTS          one
                 VerifyAuthorization   VerifyAuthorization verify_authorization(VerifyAuthorizationRequest) VerifyAuthorizationResponse   AGENTS          one
             }
-            "haltgate.admin.v1.Halts" = admin_v1::halts_server::{Halts, HaltsServer}, halts, Urgent {
+            "haltgate.admin.v1.Halts" = admin_v1, halts, Urgent {
                 HaltsEngage           Engage              engage(HaltsEngageRequest)                       HaltsEngageResponse           OPERATE         one
                 HaltsRelease          Release             release(HaltsReleaseRequest)                     HaltsReleaseResponse          RELEASE         one
                 HaltsList             List                list(HaltsListRequest)                           HaltsListResponse             READ            one
                 HaltsDrill            Drill               drill(HaltsDrillRequest)                         HaltsDrillResponse            CLUSTER_OPERATE one
             }
-            "haltgate.admin.v1.Detectors" = admin_v1::detectors_server::{Detectors, DetectorsServer}, detectors, Urgent {
+            "haltgate.admin.v1.Detectors" = admin_v1, detectors, Urgent {
                 DetectorsReport       Report              report(DetectorsReportRequest)                   DetectorsReportResponse       DETECT          one
                 DetectorsCheckIn      CheckIn             check_in(DetectorsCheckInRequest)                DetectorsCheckInResponse      DETECT          one
                 DetectorsRequire      Require             require(DetectorsRequireRequest)                 DetectorsRequireResponse      RELEASE         one
                 DetectorsList         List                list(DetectorsListRequest)                       DetectorsListResponse         MONITOR         one
                 DetectorsGetIntegrity GetIntegrity        get_integrity(DetectorsGetIntegrityRequest)      DetectorsGetIntegrityResponse MONITOR         one
             }
-            "haltgate.admin.v1.Budgets" = admin_v1::budgets_server::{Budgets, BudgetsServer}, budgets, Urgent {
+            "haltgate.admin.v1.Budgets" = admin_v1, budgets, Urgent {
                 BudgetsSet            Set                 set(BudgetsSetRequest)                           BudgetsSetResponse            OPERATE         one
                 BudgetsGet            Get                 get(BudgetsGetRequest)                           BudgetsGetResponse            READ            one
                 BudgetsList           List                list(BudgetsListRequest)                         BudgetsListResponse           READ            one
@@ -79,16 +78,16 @@ macro_rules! rpcs {
                 BudgetsAdd            Add                 add(BudgetsAddRequest)                           BudgetsAddResponse            OPERATE         one
                 BudgetsAdjust         Adjust              adjust(BudgetsAdjustRequest)                     BudgetsAdjustResponse         OPERATE         one
             }
-            "haltgate.admin.v1.Usage" = admin_v1::usage_server::{Usage, UsageServer}, usage, Urgent {
+            "haltgate.admin.v1.Usage" = admin_v1, usage, Urgent {
                 UsageGet              Get                 get(UsageGetRequest)                             UsageGetResponse              READ            one
             }
-            "haltgate.admin.v1.Channels" = admin_v1::channels_server::{Channels, ChannelsServer}, channels, Urgent {
+            "haltgate.admin.v1.Channels" = admin_v1, channels, Urgent {
                 ChannelsSet           Set                 set(ChannelsSetRequest)                          ChannelsSetResponse           OPERATE         one
                 ChannelsList          List                list(ChannelsListRequest)                        ChannelsListResponse          READ            one
                 ChannelsTest          Test                test(ChannelsTestRequest)                        ChannelsTestResponse          OPERATE         one
                 ChannelsDelete        Delete              delete(ChannelsDeleteRequest)                    ChannelsDeleteResponse        OPERATE         one
             }
-            "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
+            "haltgate.admin.v1.Guards" = admin_v1, guards, Urgent {
                 GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             PUT_GUARD       one
                 GuardsPutBundle       PutBundle           put_bundle(GuardsPutBundleRequest)               GuardsPutBundleResponse       OPERATE         one
                 GuardsDelete          Delete              delete(GuardsDeleteRequest)                      GuardsDeleteResponse          OPERATE         one
@@ -98,19 +97,19 @@ macro_rules! rpcs {
                 GuardsCheck           Check               check(GuardsCheckRequest)                        GuardsCheckResponse           READ            one
                 GuardsSimulate        Simulate            simulate(GuardsSimulateRequest)                  GuardsSimulateResponse        READ            one
             }
-            "haltgate.admin.v1.Approvals" = admin_v1::approvals_server::{Approvals, ApprovalsServer}, approvals, Urgent {
+            "haltgate.admin.v1.Approvals" = admin_v1, approvals, Urgent {
                 ApprovalsList         List                list(ApprovalsListRequest)                       ApprovalsListResponse         READ            one
                 ApprovalsGet          Get                 get(ApprovalsGetRequest)                         ApprovalsGetResponse          READ            one
                 ApprovalsDecide       Decide              decide(ApprovalsDecideRequest)                   ApprovalsDecideResponse       APPROVE         one
-                ApprovalsWatch        Watch               watch(ApprovalsWatchRequest)                     ApprovalsWatchResponse        READ            many(WatchStream)
+                ApprovalsWatch        Watch               watch(ApprovalsWatchRequest)                     ApprovalsWatchResponse        READ            many
                 ApprovalsListAnswers  ListAnswers         list_answers(ApprovalsListAnswersRequest)        ApprovalsListAnswersResponse  READ            one
                 ApprovalsForgetAnswer ForgetAnswer        forget_answer(ApprovalsForgetAnswerRequest)      ApprovalsForgetAnswerResponse FORGET_ANSWER   one
             }
-            "haltgate.admin.v1.Arguments" = admin_v1::arguments_server::{Arguments, ArgumentsServer}, arguments, Urgent {
+            "haltgate.admin.v1.Arguments" = admin_v1, arguments, Urgent {
                 ArgumentsGet          Get                 get(ArgumentsGetRequest)                         ArgumentsGetResponse          VIEW_ARGUMENTS  one
                 ArgumentsErase        Erase               erase(ArgumentsEraseRequest)                     ArgumentsEraseResponse        ERASE_ARGUMENTS one
             }
-            "haltgate.admin.v1.Sessions" = admin_v1::sessions_server::{Sessions, SessionsServer}, sessions, Urgent {
+            "haltgate.admin.v1.Sessions" = admin_v1, sessions, Urgent {
                 SessionsList          List                list(SessionsListRequest)                        SessionsListResponse          READ            one
                 SessionsListBlocked   ListBlocked         list_blocked(SessionsListBlockedRequest)         SessionsListBlockedResponse   READ            one
                 SessionsListRuns      ListRuns            list_runs(SessionsListRunsRequest)               SessionsListRunsResponse      READ            one
@@ -124,7 +123,7 @@ macro_rules! rpcs {
                 SessionsAbortCall     AbortCall           abort_call(SessionsAbortCallRequest)             SessionsAbortCallResponse     OPERATE         one
                 SessionsReconcileCall ReconcileCall       reconcile_call(SessionsReconcileCallRequest)     SessionsReconcileCallResponse OPERATE         one
             }
-            "haltgate.admin.v1.Cluster" = admin_v1::cluster_server::{Cluster, ClusterServer}, cluster, Urgent {
+            "haltgate.admin.v1.Cluster" = admin_v1, cluster, Urgent {
                 ClusterInit           Init                init(ClusterInitRequest)                         ClusterInitResponse           CLUSTER_INIT    one
                 ClusterStatus         Status              status(ClusterStatusRequest)                     ClusterStatusResponse         CLUSTER_READ    one
                 ClusterMembers        Members             members(ClusterMembersRequest)                   ClusterMembersResponse        CLUSTER_READ    one
@@ -133,23 +132,23 @@ macro_rules! rpcs {
                 ClusterRemove         Remove              remove(ClusterRemoveRequest)                     ClusterRemoveResponse         CLUSTER_OPERATE one
                 ClusterTransferLeader TransferLeader      transfer_leader(ClusterTransferLeaderRequest)    ClusterTransferLeaderResponse CLUSTER_OPERATE one
                 ClusterSnapshot       Snapshot            snapshot(ClusterSnapshotRequest)                 ClusterSnapshotResponse       CLUSTER_OPERATE one
-                ClusterBackup         Backup              backup(ClusterBackupRequest)                     ClusterBackupResponse         CLUSTER_AUDIT   many(BackupStream)
+                ClusterBackup         Backup              backup(ClusterBackupRequest)                     ClusterBackupResponse         CLUSTER_AUDIT   many
                 ClusterConfirmBackup  ConfirmBackup       confirm_backup(ClusterConfirmBackupRequest)      ClusterConfirmBackupResponse  CLUSTER_AUDIT   one
                 ClusterActivateVersion ActivateVersion    activate_version(ClusterActivateVersionRequest)  ClusterActivateVersionResponse CLUSTER_OPERATE one
                 ClusterRetireKey      RetireKey           retire_key(ClusterRetireKeyRequest)              ClusterRetireKeyResponse      CLUSTER_ADMIN   one
                 ClusterSetPriceTable  SetPriceTable       set_price_table(ClusterSetPriceTableRequest)     ClusterSetPriceTableResponse  CLUSTER_ADMIN   one
             }
-            "haltgate.admin.v1.Identities" = admin_v1::identities_server::{Identities, IdentitiesServer}, identities, Urgent {
+            "haltgate.admin.v1.Identities" = admin_v1, identities, Urgent {
                 IdentitiesRevoke      Revoke              revoke(IdentitiesRevokeRequest)                  IdentitiesRevokeResponse      RELEASE         one
                 IdentitiesReinstate     Reinstate           reinstate(IdentitiesReinstateRequest)                IdentitiesReinstateResponse     RELEASE         one
                 IdentitiesList        List                list(IdentitiesListRequest)                      IdentitiesListResponse        READ            one
             }
-            "haltgate.admin.v1.Issuers" = admin_v1::issuers_server::{Issuers, IssuersServer}, issuers, Urgent {
+            "haltgate.admin.v1.Issuers" = admin_v1, issuers, Urgent {
                 IssuersSet            Set                 set(IssuersSetRequest)                           IssuersSetResponse            CLUSTER_ADMIN   one
                 IssuersList           List                list(IssuersListRequest)                         IssuersListResponse           CLUSTER_USERS   one
                 IssuersDelete         Delete              delete(IssuersDeleteRequest)                     IssuersDeleteResponse         CLUSTER_ADMIN   one
             }
-            "haltgate.admin.v1.Credentials" = admin_v1::credentials_server::{Credentials, CredentialsServer}, credentials, Urgent {
+            "haltgate.admin.v1.Credentials" = admin_v1, credentials, Urgent {
                 CredentialsIssue      Issue               issue(CredentialsIssueRequest)                   CredentialsIssueResponse      OPERATE         one
                 CredentialsList       List                list(CredentialsListRequest)                     CredentialsListResponse       READ            one
                 CredentialsRevoke     Revoke              revoke(CredentialsRevokeRequest)                 CredentialsRevokeResponse     OPERATE         one
@@ -157,19 +156,19 @@ macro_rules! rpcs {
                 CredentialsLeaveConsole LeaveConsole      leave_console(CredentialsLeaveConsoleRequest)    CredentialsLeaveConsoleResponse USE_CONSOLE   one
                 CredentialsEndConsole EndConsole          end_console(CredentialsEndConsoleRequest)        CredentialsEndConsoleResponse OPERATE         one
             }
-            "haltgate.admin.v1.Tokens" = admin_v1::tokens_server::{Tokens, TokensServer}, tokens, Urgent {
+            "haltgate.admin.v1.Tokens" = admin_v1, tokens, Urgent {
                 TokensIssue           Issue               issue(TokensIssueRequest)                        TokensIssueResponse           READ            one
                 TokensList            List                list(TokensListRequest)                          TokensListResponse            READ            one
                 TokensRevoke          Revoke              revoke(TokensRevokeRequest)                      TokensRevokeResponse          READ            one
             }
-            "haltgate.admin.v1.Account" = admin_v1::account_server::{Account, AccountServer}, account, Call {
+            "haltgate.admin.v1.Account" = admin_v1, account, Call {
                 AccountGet            Get                 get(AccountGetRequest)                           AccountGetResponse            MEMBERS         one
                 AccountIssueKey       IssueKey            issue_key(AccountIssueKeyRequest)                AccountIssueKeyResponse       MEMBERS         one
                 AccountRevokeKey      RevokeKey           revoke_key(AccountRevokeKeyRequest)              AccountRevokeKeyResponse      MEMBERS         one
                 AccountSignOut        SignOut             sign_out(AccountSignOutRequest)                  AccountSignOutResponse        MEMBERS         one
             }
-            "haltgate.audit.v1.Audit" = audit_v1::audit_server::{Audit, AuditServer}, audit, Urgent {
-                AuditStream           Stream              stream(AuditStreamRequest)                       AuditStreamResponse           AUDIT           many(StreamStream)
+            "haltgate.audit.v1.Audit" = audit_v1, audit, Urgent {
+                AuditStream           Stream              stream(AuditStreamRequest)                       AuditStreamResponse           AUDIT           many
                 AuditGetEntry         GetEntry            get_entry(AuditGetEntryRequest)                  AuditGetEntryResponse         AUDIT           one
                 AuditGetCheckpoint    GetCheckpoint       get_checkpoint(AuditGetCheckpointRequest)        AuditGetCheckpointResponse    AUDIT           one
                 AuditListKeys         ListKeys            list_keys(AuditListKeysRequest)                  AuditListKeysResponse         AUDIT           one
@@ -199,8 +198,8 @@ pub trait ServerStreaming: prost::Message + Clone + Default + 'static {
 
 /// Generates the `Rpc` enum, its routes and the message trait implementations from the table.
 macro_rules! declare {
-    ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $priority:ident {
-        $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident $(($stream:ident))?)*
+    ($($path:literal = $package:ident, $file:ident, $priority:ident {
+        $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident)*
     })*) => {
         /// An RPC that clients can call.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

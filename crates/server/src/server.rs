@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use futures::future::BoxFuture;
 use haltgate_archive::key_file::KeyError;
 use haltgate_cluster::{Clock, Node, PeerIdentity, RejoinOutcome, Setup, SystemClock, SystemEntropy};
 use haltgate_decision::identity::Identity;
@@ -35,10 +36,10 @@ use tonic::{Request, Status};
 use tower::Layer as _;
 
 use crate::config::{Config, ConfigError, LimitsSection};
+use crate::grpc::middleware;
 use crate::grpc::service::cluster::bootstrap_config;
 use crate::grpc::service::control_stream;
 use crate::grpc::subscription;
-use crate::grpc::{dispatch, middleware};
 use crate::http::{probes, router, slack_buttons};
 use crate::identity::caller::Caller;
 use crate::issuers::connections::Connections;
@@ -214,8 +215,17 @@ impl Running {
         Self::start_as(config, None, Some(clock)).await
     }
 
-    /// Starts a private node if `private` is set, and otherwise a member of a cluster.
-    async fn start_as(
+    /// Starts a private node if `private` is set, and otherwise a member of a cluster. The future is
+    /// boxed so that each crate that starts a node does not compile the node again.
+    fn start_as(
+        config: Config,
+        private: Option<PrivateOptions>,
+        clock: Option<Arc<dyn Clock>>,
+    ) -> BoxFuture<'static, Result<Self, RunError>> {
+        Box::pin(Self::open_and_serve(config, private, clock))
+    }
+
+    async fn open_and_serve(
         mut config: Config,
         private: Option<PrivateOptions>,
         clock: Option<Arc<dyn Clock>>,
@@ -400,7 +410,6 @@ impl Running {
             routes.add_service(reflection().build_v1alpha().map_err(internal)?);
         }
         let incoming = incoming(listener, Port::Clients, admission);
-        dispatch::add_all(&mut routes, state);
         let service = middleware::wrap(routes.routes().prepare(), state, self.traces.is_some());
         let http = grpc();
         let serving = |incoming| {

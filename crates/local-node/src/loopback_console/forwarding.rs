@@ -1,7 +1,7 @@
 //! Sends the RPCs of the console's pages to the cluster.
 //!
-//! Each request is decoded and sent through a connection pool, so that it is retried and failed
-//! over in the same way as the request of a command.
+//! Each request is sent through a connection pool, so that it is retried and failed over in the
+//! same way as the request of a command.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -9,8 +9,10 @@ use std::sync::Arc;
 use axum::http::{Request, Response};
 use haltgate_client::remote::Remote;
 use haltgate_http_api::{RpcClient, Rpcs};
+use haltgate_protocol::codec::{Bytes, BytesCodec, decode_request, encode};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use haltgate_protocol::rpc::{Rpc, ServerStreaming, Unary};
+use haltgate_protocol::proto::haltgate::audit::v1::AuditStreamRequest;
+use haltgate_protocol::rpc::{Rpc, ServerStreaming};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::Grpc;
@@ -40,29 +42,20 @@ impl Forwarder {
 
     async fn forward(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
         match Rpc::from_route(request.uri().path()) {
-            // The cluster does not know this console's session, and would end the user's sessions
-            // in all other browsers instead.
-            Some(Rpc::CredentialsLeaveConsole) => {
-                self.sign_in.end_session();
-                let reply = |_: tonic::Request<admin::CredentialsLeaveConsoleRequest>| async {
-                    Ok(tonic::Response::new(
-                        admin::CredentialsLeaveConsoleResponse::default(),
-                    ))
-                };
-                Grpc::new(ProstCodec::default())
-                    .unary(service_fn(reply), request)
+            Some(Rpc::ApprovalsWatch) => {
+                self.server_streaming::<admin::ApprovalsWatchRequest>(request)
                     .await
             }
-            // Every role may read an approval request, but only an approver may see its secrets.
-            Some(Rpc::ApprovalsGet) => {
-                let required = |message: &admin::ApprovalsGetRequest| match message.show_secrets {
-                    true => Rpc::ApprovalsDecide,
-                    false => Rpc::ApprovalsGet,
+            Some(Rpc::AuditStream) => self.server_streaming::<AuditStreamRequest>(request).await,
+            // The console never acts as an agent.
+            Some(rpc) if rpc.is_unary() && !rpc.is_agent_rpc() => {
+                let call = move |request: tonic::Request<Bytes>| {
+                    let reply = Arc::clone(&self).unary(rpc, request.into_inner());
+                    async { reply.await.map(tonic::Response::new) }
                 };
-                self.unary(request, required).await
+                Grpc::new(BytesCodec).unary(service_fn(call), request).await
             }
-            Some(rpc) => dispatch(self, rpc, request).await,
-            None => not_forwarded(),
+            _ => Status::unimplemented("the console cannot call this RPC").into_http(),
         }
     }
 
@@ -74,22 +67,19 @@ impl Forwarder {
         }
     }
 
-    /// Forwards a unary request. `required` returns the RPC whose permission the message needs.
-    async fn unary<M: Unary>(
-        self: Arc<Self>,
-        request: Request<Body>,
-        required: fn(&M) -> Rpc,
-    ) -> Response<Body> {
-        let call = move |request: tonic::Request<M>| {
-            let (forwarder, message) = (Arc::clone(&self), request.into_inner());
-            async move {
-                let Remote { pool, timeout, .. } = forwarder.remote(required(&message));
-                pool.call(&message, *timeout).await.map(tonic::Response::new)
+    async fn unary(self: Arc<Self>, rpc: Rpc, message: Bytes) -> Result<Bytes, Status> {
+        let Remote { pool, timeout, .. } = match rpc {
+            // The cluster does not know this console's session, and would end the user's sessions
+            // in all other browsers instead.
+            Rpc::CredentialsLeaveConsole => {
+                self.sign_in.end_session();
+                return Ok(encode(&admin::CredentialsLeaveConsoleResponse::default()));
             }
+            // Every role may read an approval request, but only an approver may see its secrets.
+            Rpc::ApprovalsGet if asks_for_secrets(&message) => self.remote(Rpc::ApprovalsDecide),
+            _ => self.remote(rpc),
         };
-        Grpc::new(ProstCodec::default())
-            .unary(service_fn(call), request)
-            .await
+        Ok(pool.call_encoded(rpc, message, *timeout).await?.into_inner())
     }
 
     async fn server_streaming<M: ServerStreaming>(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
@@ -105,42 +95,6 @@ impl Forwarder {
     }
 }
 
-/// Generates `dispatch` from the RPC table, which `haltgate_protocol::rpcs!` passes to this macro.
-macro_rules! dispatch_table {
-    ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $priority:ident {
-        $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident $(($stream:ident))?)*
-    })*) => {
-        /// Forwards a request as the message type of `rpc`.
-        fn dispatch(
-            forwarder: Arc<Forwarder>,
-            rpc: Rpc,
-            request: Request<Body>,
-        ) -> futures::future::BoxFuture<'static, Response<Body>> {
-            match rpc {
-                $($(Rpc::$rpc => forward_as!($roles $kind haltgate_protocol::rpc::$package::$request, forwarder, request),)*)*
-            }
-        }
-    };
-}
-
-/// Forwards one row of the table. The console never acts as an agent.
-macro_rules! forward_as {
-    (AGENTS $kind:ident $message:ty, $forwarder:ident, $request:ident) => {
-        Box::pin(std::future::ready(not_forwarded()))
-    };
-    (SETTLE $($rest:tt)*) => {
-        forward_as!(AGENTS $($rest)*)
-    };
-    ($roles:ident one $message:ty, $forwarder:ident, $request:ident) => {
-        Box::pin($forwarder.unary::<$message>($request, |_| <$message>::RPC))
-    };
-    ($roles:ident many $message:ty, $forwarder:ident, $request:ident) => {
-        Box::pin($forwarder.server_streaming::<$message>($request))
-    };
-}
-
-haltgate_protocol::rpcs!(dispatch_table);
-
-fn not_forwarded() -> Response<Body> {
-    Status::unimplemented("the console cannot call this RPC").into_http()
+fn asks_for_secrets(message: &Bytes) -> bool {
+    decode_request(message.clone()).is_ok_and(|request: admin::ApprovalsGetRequest| request.show_secrets)
 }

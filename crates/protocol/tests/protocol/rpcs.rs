@@ -10,6 +10,15 @@ use prost_types::FileDescriptorSet;
 /// The package of the internal protocol between nodes, which clients cannot call.
 const PEER_PACKAGE: &str = "haltgate.peer.v1";
 
+/// Lists the route, the messages and the kind of each row of the table.
+macro_rules! describe_rows {
+    ($($path:literal = $package:ident, $file:ident, $priority:ident {
+        $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident)*
+    })*) => {
+        [$($((Rpc::$rpc.route().to_owned(), stringify!($request), stringify!($reply), stringify!($kind)),)*)*]
+    };
+}
+
 #[test]
 fn rpc_table_matches_proto_files() {
     let files = FileDescriptorSet::decode(DESCRIPTORS).unwrap().file;
@@ -17,16 +26,20 @@ fn rpc_table_matches_proto_files() {
     for file in files.iter().filter(|file| file.package() != PEER_PACKAGE) {
         for service in &file.service {
             for method in &service.method {
-                described.insert(format!(
-                    "/{}.{}/{}",
-                    file.package(),
-                    service.name(),
-                    method.name()
-                ));
+                let route = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                let [request, reply] =
+                    [method.input_type(), method.output_type()].map(|name| name.rsplit('.').next().unwrap());
+                let kind = match (method.client_streaming(), method.server_streaming()) {
+                    (false, false) => "one",
+                    (false, true) => "many",
+                    (true, true) => "both",
+                    (true, false) => panic!("the table cannot describe {route}"),
+                };
+                described.insert((route, request, reply, kind));
             }
         }
     }
-    let listed: BTreeSet<String> = Rpc::ALL.iter().map(|rpc| rpc.route().to_owned()).collect();
+    let listed = BTreeSet::from(haltgate_protocol::rpcs!(describe_rows));
     assert_eq!(listed, described);
     assert_eq!(listed.len(), Rpc::ALL.len(), "each RPC must have a unique route");
     for rpc in Rpc::ALL {

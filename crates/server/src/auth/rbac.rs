@@ -179,8 +179,8 @@ const CLUSTER_INIT: AllowedRoles = AllowedRoles {
 /// passes to this macro. In each row, `$roles` names one of the constants above. Most other columns
 /// are unused here.
 macro_rules! role_table {
-    ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $priority:ident {
-        $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident $(($stream:ident))?)*
+    ($($path:literal = $package:ident, $file:ident, $priority:ident {
+        $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident)*
     })*) => {
         const fn allowed_roles(rpc: Rpc) -> AllowedRoles {
             match rpc { $($(Rpc::$rpc => $roles,)*)* }

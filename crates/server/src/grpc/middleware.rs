@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
 use futures::future::Either;
 use haltgate_decision::identity::Identity;
 use haltgate_http_api::Rpcs;
@@ -23,6 +24,7 @@ use tonic::service::Routes;
 use tonic::{Code as Grpc, Status};
 use tower::{Service as _, service_fn};
 
+use crate::grpc::dispatch::{self, IncomingRpc};
 use crate::grpc::timeout::grpc_timeout;
 use crate::identity::caller::Caller;
 use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody, MULTIPLEX_MESSAGE_BYTES_MAX};
@@ -43,10 +45,10 @@ pub(super) const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// sampled, and all spans share one short export queue.
 const TRACES_PER_SECOND: u32 = 100;
 
-/// Wraps the gRPC services in the middleware.
-pub fn wrap(routes: Routes, state: &Arc<ServerState>, is_tracing: bool) -> Rpcs {
+/// Wraps Haltgate's RPCs and the standard services, such as health and reflection, in the middleware.
+pub fn wrap(standard_services: Routes, state: &Arc<ServerState>, is_tracing: bool) -> Rpcs {
     let middleware = Arc::new(Middleware {
-        routes,
+        standard_services,
         state: Arc::clone(state),
         traces: is_tracing.then(|| RateLimiter::new(TRACES_PER_SECOND)),
         incoming: state.admission.pools.create("request_memory", INCOMING_BYTES_MAX),
@@ -59,7 +61,7 @@ pub fn wrap(routes: Routes, state: &Arc<ServerState>, is_tracing: bool) -> Rpcs 
 }
 
 struct Middleware {
-    routes: Routes,
+    standard_services: Routes,
     state: Arc<ServerState>,
     /// The rate limit for traced requests, or `None` if tracing is disabled.
     traces: Option<RateLimiter<QuotaKey>>,
@@ -97,8 +99,14 @@ impl Middleware {
             _ => false,
         };
         let span = is_traced.then(|| otlp::start_span(label, request.headers()));
-        // `Routes` is always ready, so there is no need to call `poll_ready` first.
-        let future = self.routes.clone().call(request);
+        let future = match rpc {
+            Some(rpc) => {
+                let state = Arc::clone(&self.state);
+                Either::Left(dispatch::serve(IncomingRpc { state, rpc, request }).map(Ok))
+            }
+            // `Routes` is always ready, so there is no need to call `poll_ready` first.
+            None => Either::Right(self.standard_services.clone().call(request)),
+        };
         let future = match &span {
             Some(span) => Either::Left(future.with_context(span.clone())),
             None => Either::Right(future),

@@ -53,7 +53,7 @@ impl PrivateNode {
     /// Fails if a file, a socket or the data directory cannot be used.
     pub async fn start(config: Config, options: PrivateOptions) -> Result<Self, RunError> {
         let clock = options.clock.clone();
-        let running = Box::pin(Running::start_as(config, Some(options), clock)).await?;
+        let running = Running::start_as(config, Some(options), clock).await?;
         let node = &running.node;
         while !(node.status().is_leader() && node.reader().chain()?.is_some()) {
             tokio::select! {
