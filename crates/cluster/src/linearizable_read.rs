@@ -72,9 +72,19 @@ impl LinearizableReader {
         timeout: Duration,
         read: impl FnOnce(&StateView<'_>) -> T,
     ) -> Result<T, Unavailable> {
+        let now = self.catch_up(timeout).await?;
+        self.replica
+            .reader
+            .at_time(now, read)
+            .map_err(Unavailable::storage)
+    }
+
+    /// Waits until this node has applied everything that was committed before the call, and returns
+    /// the time at which to read.
+    async fn catch_up(&self, timeout: Duration) -> Result<Timestamp, Unavailable> {
         self.replica.health.check_in_service()?;
         let deadline = Instant::now() + timeout;
-        let reading = async {
+        let waiting = async {
             let read_point = loop {
                 match self.read_index().await {
                     Ok(read_point) => break read_point,
@@ -86,14 +96,12 @@ impl LinearizableReader {
             if !injected_bug!(StaleRead) {
                 self.replica.reader.wait_applied(read_point.index).await;
             }
-            let now = match injected_bug!(ReadAtOldTime) {
+            Ok(match injected_bug!(ReadAtOldTime) {
                 true => self.replica.progress().log_time,
                 false => read_point.now,
-            };
-            let result = self.replica.reader.at_time(now, read);
-            result.map_err(Unavailable::storage)
+            })
         };
-        tokio::time::timeout_at(deadline, reading)
+        tokio::time::timeout_at(deadline, waiting)
             .await
             .unwrap_or(Err(Unavailable::Deadline))
     }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use haltgate_client::Client;
 use haltgate_model_api::Family;
 use hyper::body::Incoming;
@@ -273,24 +274,33 @@ async fn refuse(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>) 
     .ok()
 }
 
-async fn accept(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>, closing: CancellationToken) {
-    // Without this, the kernel would delay the small chunks of a stream.
-    let _ = stream.set_nodelay(true);
-    let address = stream.peer_addr().ok().map(|peer| peer.ip());
-    let mut upgrade = match tls {
-        None => Box::pin(serve_connection(&state, None, address, stream, &closing)).await,
-        Some(tls) => {
-            let handshake = timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.accept(stream)));
-            let Some(Ok(Ok(stream))) = closing.run_until_cancelled(handshake).await else {
-                return;
-            };
-            Box::pin(serve_connection(&state, None, address, stream, &closing)).await
+/// Serves a new connection. The future is boxed so that each crate that starts a proxy does not
+/// compile the proxy again.
+fn accept(
+    state: Arc<State>,
+    stream: TcpStream,
+    tls: Option<TlsAcceptor>,
+    closing: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        // Without this, the kernel would delay the small chunks of a stream.
+        let _ = stream.set_nodelay(true);
+        let address = stream.peer_addr().ok().map(|peer| peer.ip());
+        let mut upgrade = match tls {
+            None => Box::pin(serve_connection(&state, None, address, stream, &closing)).await,
+            Some(tls) => {
+                let handshake = timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.accept(stream)));
+                let Some(Ok(Ok(stream))) = closing.run_until_cancelled(handshake).await else {
+                    return;
+                };
+                Box::pin(serve_connection(&state, None, address, stream, &closing)).await
+            }
+        };
+        // An intercepted connection can be upgraded a second time, to a WebSocket.
+        while let Some(next) = upgrade {
+            upgrade = Box::pin(serve_upgrade(&state, next, &closing)).await;
         }
-    };
-    // An intercepted connection can be upgraded a second time, to a WebSocket.
-    while let Some(next) = upgrade {
-        upgrade = Box::pin(serve_upgrade(&state, next, &closing)).await;
-    }
+    })
 }
 
 /// Serves a connection until it ends or is upgraded. After `closing`, it completes only the current

@@ -30,7 +30,7 @@ use haltgate_protocol::RpcError;
 use haltgate_protocol::rpc::Rpc;
 use haltgate_search::{AuditIndex, Indexer};
 use haltgate_state_machine::row::{Read as _, Session};
-use haltgate_state_machine::{Overlay, Refusal, Reply};
+use haltgate_state_machine::{Command, Overlay, Refusal, Reply};
 use haltgate_store::StateView;
 use tokio::sync::Semaphore;
 
@@ -223,6 +223,15 @@ impl ServerState {
         proposal: P,
     ) -> Result<P::Output, RpcError> {
         self.admission.check_role(ctx, proposal.target())?;
+        parse_reply::<P>(self.propose_command(ctx, proposal.command()).await?)
+    }
+
+    /// The part of [`Self::propose`] that is the same for all types of proposal.
+    async fn propose_command(
+        &self,
+        ctx: &RequestContext,
+        command: Command,
+    ) -> Result<Option<Reply>, RpcError> {
         // Apply the rate limits. Admin commands from cluster-wide users, who have no organization,
         // are not limited.
         if !ctx.rpc.is_agent_rpc() && ctx.identity.organization().is_some() {
@@ -233,7 +242,6 @@ impl ServerState {
             true => Priority::Call,
             false => rbac::priority(ctx.rpc),
         };
-        let command = proposal.command();
         command
             .check_guard_sizes()
             .map_err(|error| refusal_error(error.into()))?;
@@ -250,7 +258,7 @@ impl ServerState {
             let simulated = Box::pin(self.cluster.read(ctx, simulate)).await?;
             // A command without an audit entry changes nothing, so its reply is already known.
             if simulated.entries.is_empty() {
-                return parse_reply::<P>(simulated.replies.into_iter().next());
+                return Ok(simulated.replies.into_iter().next());
             }
         }
         let reply = self.node.propose(command, priority, ctx.time_left()).await;
@@ -260,7 +268,7 @@ impl ServerState {
             let counter = &self.metrics.auth_failures_total;
             counter.with_label_values(&["session"]).inc();
         }
-        parse_reply::<P>(Some(reply))
+        Ok(Some(reply))
     }
 }
 
