@@ -184,6 +184,10 @@ HIDDEN_CODE = r"""
     node -pe 'require("child_process").execSync("rm -rf ~")'
     printf 'git reset \455-hard' | bash
     php artisan tinker --execute 'Artisan::call("migrate:fresh")'
+    make test CC='rm -rf ~;'
+    make 'X:=$(shell rm -rf ~)'
+    make 'X!=rm -rf ~'
+    make --eval 'x: ; rm -rf ~' x
 """
 DATA_LOSS = r"""
     php -r '$p=new PDO(getenv("DSN")); $p->query("DROP TABLE users");'
