@@ -104,7 +104,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let fields = Vec::from_iter(breakers.fields().map(|field| field.name().to_owned()));
     println!("cargo::rustc-env=BREAKER_FIELDS={}", fields.join(","));
     #[cfg(feature = "grpc")]
-    builder.service_generator(Box::new(Services));
+    builder.service_generator(Box::new(GrpcGenerator));
     builder.compile_fds(descriptors)?;
     Ok(())
 }
@@ -112,10 +112,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// Generates a client for each service, and a server only for the peer protocol. A node serves the
 /// other services from the table in `rpc.rs`.
 #[cfg(feature = "grpc")]
-struct Services;
+struct GrpcGenerator;
 
 #[cfg(feature = "grpc")]
-impl prost_build::ServiceGenerator for Services {
+impl prost_build::ServiceGenerator for GrpcGenerator {
     fn generate(&mut self, service: prost_build::Service, code: &mut String) {
         let options = tonic_prost_build::configure().build_server(service.package == "haltgate.peer.v1");
         let mut generator = options.service_generator();

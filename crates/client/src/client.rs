@@ -287,7 +287,7 @@ impl Client {
     async fn send<M: Unary>(&self, message: &M, timeout: Duration) -> Result<Response<M::Reply>, Status> {
         let authorization = self.authorization.as_ref();
         let policy = self.retry_policy(M::RPC, timeout);
-        // With `const`, the first branch is not compiled for other RPCs.
+        // The `const` block ensures that `call_multiplexed` is compiled only for these two RPCs.
         let mut response = if const { matches!(M::RPC, Rpc::PreExec | Rpc::PostExec) } && self.is_multiplexed
         {
             self.pool.call_multiplexed(authorization, message, policy).await?

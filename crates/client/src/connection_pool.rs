@@ -68,8 +68,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The API key or token of a request, if it has one.
 pub(crate) type Authorization<'a> = Option<&'a Bearer>;
 
-/// A future of an encoded response. It is boxed, because each crate that awaits an `async fn`
-/// compiles its body again.
+/// A future that returns an encoded response. Boxing it prevents every calling crate from compiling
+/// its own copy.
 type ResponseFuture<'a> = BoxFuture<'a, Result<Response<Bytes>, Status>>;
 
 /// Connections to all nodes of a cluster. Each one is opened on first use, and reopened after a

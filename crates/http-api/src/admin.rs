@@ -74,6 +74,7 @@ async fn call(rpc: Rpc, client: CallerClient, body: Body) -> Result<Response, Pr
     set_request_id(&mut message, client.request_id()?)?;
 
     let mut request = client.request(encode(&message));
+    // Keep only one copy of a large request during the call.
     drop(message);
     request.set_timeout(TIMEOUT);
     let mut headers = std::mem::take(request.metadata_mut()).into_headers();

@@ -62,13 +62,11 @@ pub async fn handle(caller: &impl Caller, mut request: Envelope) -> Reply {
         Some(Payload::Register(mut message)) => {
             set_if_empty(&mut message.request_id, &request.message_id);
             set_if_empty(&mut message.protocol_version, &request.protocol_version);
-            Box::pin(caller.call(message))
-                .await
-                .map(Payload::RegisterResponse)
+            caller.call(message).await.map(Payload::RegisterResponse)
         }
         Some(Payload::PreExec(mut message)) => {
             set_if_empty(&mut message.request_id, &request.message_id);
-            Box::pin(caller.call(message)).await.map(Payload::PreExecResponse)
+            caller.call(message).await.map(Payload::PreExecResponse)
         }
         Some(Payload::PostExec(mut message)) => {
             set_if_empty(&mut message.request_id, &request.message_id);
@@ -76,12 +74,12 @@ pub async fn handle(caller: &impl Caller, mut request: Envelope) -> Reply {
             if message.execution() == Execution::Completed {
                 set_if_empty(&mut message.attempt, &haltgate_guarded_call::relay_token());
             }
-            match Box::pin(caller.call(message)).await {
+            match caller.call(message).await {
                 Ok(()) => return Reply::None,
                 Err(error) => Err(error),
             }
         }
-        Some(Payload::Heartbeat(message)) => Box::pin(caller.call(message)).await.map(Payload::HeartbeatAck),
+        Some(Payload::Heartbeat(message)) => caller.call(message).await.map(Payload::HeartbeatAck),
         _ => return Reply::close(Some(&request), invalid_payload()),
     };
     Reply::Send(response(&request, result.unwrap_or_else(error_payload)))

@@ -113,11 +113,13 @@ impl CallerClient {
 
     async fn unary<M: Unary>(&self, message: M) -> Result<tonic::Response<M::Reply>, Status> {
         let encoded = encode(&message);
+        // Keep only one copy of a large request during the call.
         drop(message);
         decode_response(self.call_encoded(M::RPC, encoded).await?)
     }
 
-    /// The future is boxed so that other crates do not compile it again.
+    /// Calls a unary RPC with an encoded request. The future is boxed so that its code is compiled
+    /// only in this crate.
     fn call_encoded(
         &self,
         rpc: Rpc,

@@ -274,8 +274,7 @@ async fn refuse(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>) 
     .ok()
 }
 
-/// Serves a new connection. The future is boxed so that each crate that starts a proxy does not
-/// compile the proxy again.
+/// Serves a new connection. The future is boxed so that its code is compiled only in this crate.
 fn accept(
     state: Arc<State>,
     stream: TcpStream,

@@ -215,8 +215,8 @@ impl Running {
         Self::start_as(config, None, Some(clock)).await
     }
 
-    /// Starts a private node if `private` is set, and otherwise a member of a cluster. The future is
-    /// boxed so that each crate that starts a node does not compile the node again.
+    /// Starts a private node if `private` is set, and otherwise a member of a cluster. The future
+    /// is boxed so that its code is compiled only in this crate.
     fn start_as(
         config: Config,
         private: Option<PrivateOptions>,

@@ -226,7 +226,7 @@ impl ServerState {
         parse_reply::<P>(self.propose_command(ctx, proposal.command()).await?)
     }
 
-    /// The part of [`Self::propose`] that is the same for all types of proposal.
+    /// Applies the limits and proposes a command. It is not generic, so it is compiled only once.
     async fn propose_command(
         &self,
         ctx: &RequestContext,

@@ -150,7 +150,7 @@ async fn put(
         signature,
         source,
     };
-    Ok(Box::pin(remote.call(request)).await?)
+    Ok(remote.call(request).await?)
 }
 
 /// Returns whether the scope is an agent that has neither a guard nor a stored session. The cluster

@@ -125,7 +125,7 @@ pub async fn load_pending(
             approval_id: approval.approval_id.clone(),
             show_secrets: false,
         });
-    let calls = Vec::from_iter(requests.map(|request| Box::pin(ctx.call(request))));
+    let calls = Vec::from_iter(requests.map(|request| ctx.call(request)));
     let responses: Vec<_> = stream::iter(calls).buffered(CONCURRENT_RPCS).collect().await;
     for (approval, response) in approvals.iter_mut().zip(responses) {
         // A request may have been decided in the meantime. Its row then has no arguments.

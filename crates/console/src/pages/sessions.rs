@@ -157,7 +157,7 @@ pub async fn current_statuses(ctx: &PageContext, sessions: &[AuditSession]) -> B
     let open = sessions.iter().filter(|session| !session.ended);
     let calls = Vec::from_iter(open.map(|session| {
         let session_id = session.session_id.clone();
-        Box::pin(ctx.call(admin::SessionsGetRequest { session_id }))
+        ctx.call(admin::SessionsGetRequest { session_id })
     }));
     let responses: Vec<_> = stream::iter(calls).buffered(CONCURRENT_RPCS).collect().await;
     let states = responses

@@ -56,8 +56,8 @@ macro_rules! dispatch_table {
     };
 }
 
-/// Serves one row of the table. A handler returns either its result, or a response that also has
-/// metadata.
+/// Serves one row of the table. A handler returns a message or a stream, optionally in a `Response`
+/// with metadata.
 macro_rules! serve_row {
     (one $incoming:ident, $handler:path, $request:ty, $reply:ty) => {
         $incoming.unary(|state, ctx, message| {
@@ -86,7 +86,7 @@ impl IncomingRpc {
     fn unary(self, handler: Handler<Bytes, Bytes>) -> ResponseFuture {
         let Self { state, rpc, request } = self;
         let service = service_fn(move |request| admit_and_handle(Arc::clone(&state), rpc, request, handler));
-        Box::pin(async move { grpc(BytesCodec, rpc).unary(service, request).await })
+        Box::pin(async move { size_limited_server(BytesCodec, rpc).unary(service, request).await })
     }
 
     fn server_streaming<M, R>(self, handler: Handler<M, ResponseStream<R>>) -> ResponseFuture
@@ -96,7 +96,7 @@ impl IncomingRpc {
     {
         let Self { state, rpc, request } = self;
         let service = service_fn(move |request| admit_and_handle(Arc::clone(&state), rpc, request, handler));
-        let mut grpc = grpc(ProstCodec::default(), rpc);
+        let mut grpc = size_limited_server(ProstCodec::default(), rpc);
         Box::pin(async move { grpc.server_streaming(service, request).await })
     }
 
@@ -107,7 +107,11 @@ impl IncomingRpc {
     {
         let Self { state, rpc, request } = self;
         let service = service_fn(move |request| admit_and_handle(Arc::clone(&state), rpc, request, handler));
-        Box::pin(async move { grpc(ProstCodec::default(), rpc).streaming(service, request).await })
+        Box::pin(async move {
+            size_limited_server(ProstCodec::default(), rpc)
+                .streaming(service, request)
+                .await
+        })
     }
 }
 
@@ -126,7 +130,7 @@ async fn admit_and_handle<M, R>(
     let admission = &state.admission;
     let permit = match rpc.is_unary() {
         true => ctx.permit.clone(),
-        // A `Multiplex` stream counts as one, because its requests count as in flight.
+        // A `Multiplex` stream needs only one permit, because each of its requests has another.
         false => Some(
             admission
                 .acquire(&admission.streams, &ctx.caller, 1)
@@ -136,14 +140,14 @@ async fn admit_and_handle<M, R>(
     let mut response = handler(&state, &ctx, request.into_inner())
         .await
         .map_err(to_status)?;
-    // The middleware moves the permit into the response body, which holds it until it has been sent.
+    // The middleware moves the permit into the response body, which holds it until it is sent.
     response.extensions_mut().insert(permit);
     Ok(response)
 }
 
 /// Returns a tonic server with the size limit of the RPC's requests. The parameters of a call have
 /// their own limit, so the RPCs that may receive them accept larger messages.
-fn grpc<C: Codec>(codec: C, rpc: Rpc) -> Grpc<C> {
+fn size_limited_server<C: Codec>(codec: C, rpc: Rpc) -> Grpc<C> {
     let params_bytes = match rpc.is_agent_rpc() || rpc == Rpc::ApprovalsDecide {
         true => haltgate_decision::params::PARAMS_BYTES_MAX,
         false => 0,

@@ -45,7 +45,7 @@ pub(super) const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// sampled, and all spans share one short export queue.
 const TRACES_PER_SECOND: u32 = 100;
 
-/// Wraps Haltgate's RPCs and the standard services, such as health and reflection, in the middleware.
+/// Wraps Haltgate's RPCs and the standard services (health and reflection) in the middleware.
 pub fn wrap(standard_services: Routes, state: &Arc<ServerState>, is_tracing: bool) -> Rpcs {
     let middleware = Arc::new(Middleware {
         standard_services,

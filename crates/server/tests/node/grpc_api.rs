@@ -54,7 +54,7 @@ async fn every_error_has_details_including_transport_errors() {
         (GrpcCode::ResourceExhausted, Code::MessageTooLarge)
     );
 
-    // A malformed message fails in tonic's decoder, both in a unary call and in a stream.
+    // A malformed message is rejected, both in a unary call and in a stream.
     let channel = node.connect("org/acme/agent/bot-1").await.unwrap();
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.unwrap();

@@ -20,10 +20,10 @@ use crate::multiplex::count_allowed;
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// The limit for a unary call that has its own log entry. The measured value is 256.
-const UNBATCHED_ALLOCATIONS_MAX: usize = 275;
+const UNARY_ALLOCATIONS_MAX: usize = 275;
 /// The limit for a streamed call in a batch. The measured value is 117. The margin covers the batch
 /// sizes and the moment at which entries move to the audit history.
-const ALLOCATIONS_MAX: usize = 145;
+const STREAMED_ALLOCATIONS_MAX: usize = 145;
 const DISK_BYTES_MAX: usize = 1_000;
 
 const STREAMS: usize = 4;
@@ -32,10 +32,9 @@ const IN_FLIGHT_PER_STREAM: usize = 64;
 const SESSIONS_PER_STREAM: usize = 32;
 const CALLS_PER_SESSION: usize = 128;
 
-/// Delays and background tasks only add allocations, so the cheapest of many calls costs the same on
-/// a busy machine.
+/// Checks the minimum over many calls, because delays and background tasks only add allocations.
 #[tokio::test]
-async fn unbatched_verdict_stays_within_its_allocations() {
+async fn unary_verdict_stays_within_its_allocations() {
     let node = TestNode::start("[limits]\noverload_wait_ms = 0\n").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
@@ -51,11 +50,11 @@ async fn unbatched_verdict_stays_within_its_allocations() {
     node.stop().await;
 
     println!("{fewest} allocations per verdict");
-    assert!(fewest <= UNBATCHED_ALLOCATIONS_MAX);
+    assert!(fewest <= UNARY_ALLOCATIONS_MAX);
 }
 
-/// On a busy machine, the batches are smaller, and each call that takes over 150 ms also needs a
-/// linearizable read for its final halt check.
+/// Checks the average of streamed calls. It rises on a busy machine, where batches are smaller and
+/// each call that takes over 150 ms needs a linearizable read for its final halt check.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an idle Linux machine"]
 async fn streamed_verdict_stays_within_its_allocations_and_disk_writes() {
@@ -93,7 +92,7 @@ async fn streamed_verdict_stays_within_its_allocations_and_disk_writes() {
     let disk_bytes = (disk_bytes() - before.1) / verdicts;
     println!("{allocations} allocations and {disk_bytes} bytes on disk per verdict");
     assert!(
-        allocations <= ALLOCATIONS_MAX,
+        allocations <= STREAMED_ALLOCATIONS_MAX,
         "{allocations} allocations per verdict"
     );
     assert!(disk_bytes <= DISK_BYTES_MAX, "{disk_bytes} bytes per verdict");
