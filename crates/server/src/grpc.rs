@@ -7,5 +7,6 @@
 mod dispatch;
 pub(crate) mod middleware;
 pub(crate) mod service;
+mod status;
 pub(crate) mod subscription;
 mod timeout;

@@ -1,10 +1,13 @@
 //! Passes each RPC in the table of `haltgate_protocol::rpc` to its handler in [`service`].
 //!
-//! Handlers are called only by [`admit_and_handle`], so no RPC can omit authorization.
+//! Handlers are called only by [`admit_and_handle`], so no RPC can omit authorization. A request
+//! is decoded only after its admission, because a decoded message can be many times larger than
+//! the bytes that the caller's quota counts.
 
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use futures::{StreamExt as _, TryStreamExt as _};
 use haltgate_protocol::RpcError;
 use haltgate_protocol::codec::{Bytes, BytesCodec, decode_request, encode};
 use haltgate_protocol::rpc::Rpc;
@@ -56,8 +59,7 @@ macro_rules! dispatch_table {
     };
 }
 
-/// Serves one row of the table. A handler returns a message or a stream, optionally in a `Response`
-/// with metadata.
+/// Serves one row of the table. A unary handler may wrap its reply in a `Response` with metadata.
 macro_rules! serve_row {
     (one $incoming:ident, $handler:path, $request:ty, $reply:ty) => {
         $incoming.unary(|state, ctx, message| {
@@ -69,8 +71,12 @@ macro_rules! serve_row {
         })
     };
     (many $incoming:ident, $handler:path, $request:ty, $reply:ty) => {
-        $incoming.server_streaming::<$request, $reply>(|state, ctx, message| {
-            Box::pin(async move { Ok($handler(state, ctx, message).await?.into()) })
+        $incoming.server_streaming(|state, ctx, message| {
+            Box::pin(async move {
+                let message = decode_request::<$request>(message)?;
+                let replies: ResponseStream<$reply> = $handler(state, ctx, message).await?;
+                Ok(Response::new(replies.map_ok(|reply| encode(&reply)).boxed()))
+            })
         })
     };
     (both $incoming:ident, $handler:path, $request:ty, $reply:ty) => {
@@ -89,14 +95,10 @@ impl IncomingRpc {
         Box::pin(async move { size_limited_server(BytesCodec, rpc).unary(service, request).await })
     }
 
-    fn server_streaming<M, R>(self, handler: Handler<M, ResponseStream<R>>) -> ResponseFuture
-    where
-        M: prost::Message + Default + 'static,
-        R: prost::Message + 'static,
-    {
+    fn server_streaming(self, handler: Handler<Bytes, ResponseStream<Bytes>>) -> ResponseFuture {
         let Self { state, rpc, request } = self;
         let service = service_fn(move |request| admit_and_handle(Arc::clone(&state), rpc, request, handler));
-        let mut grpc = size_limited_server(ProstCodec::default(), rpc);
+        let mut grpc = size_limited_server(BytesCodec, rpc);
         Box::pin(async move { grpc.server_streaming(service, request).await })
     }
 

@@ -6,26 +6,26 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::FutureExt as _;
 use futures::future::Either;
 use haltgate_decision::identity::Identity;
 use haltgate_http_api::Rpcs;
 use haltgate_limits::{Permit, QuotaKey, QuotaPool};
-use haltgate_protocol::error::{METADATA_KEY, code_from_grpc};
+use haltgate_protocol::RpcError;
+use haltgate_protocol::error::METADATA_KEY;
 use haltgate_protocol::rpc::Rpc;
-use haltgate_protocol::{Code, RpcError};
 use opentelemetry::trace::FutureExt as _;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
-use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic::{Code as Grpc, Status};
 use tower::{Service as _, service_fn};
 
 use crate::grpc::dispatch::{self, IncomingRpc};
-use crate::grpc::timeout::grpc_timeout;
+use crate::grpc::status::{is_client_error, record_metrics, with_detail};
+use crate::grpc::timeout::{REQUEST_TIMEOUT_MAX, grpc_timeout};
 use crate::identity::caller::Caller;
 use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody, MULTIPLEX_MESSAGE_BYTES_MAX};
 use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};
@@ -33,13 +33,7 @@ use crate::limits::token_bucket::RateLimiter;
 use crate::net::connection;
 use crate::state::ServerState;
 use crate::telemetry::availability::{ClientCount, PendingCall};
-use crate::telemetry::metrics::Metrics;
 use crate::telemetry::otlp;
-
-/// The longest time from a request's headers to the response headers, including the time to receive
-/// the message. A shorter client timeout takes precedence. Streams send their response headers
-/// immediately.
-pub(super) const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// The requests per second of one identity that may be traced. Callers choose which requests are
 /// sampled, and all spans share one short export queue.
@@ -77,7 +71,8 @@ impl Middleware {
     /// response body.
     async fn handle(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
         let rpc = Rpc::from_route(request.uri().path());
-        let label = rpc_label(request.uri().path());
+        // Unknown paths share one metric label, to bound the cardinality.
+        let label = rpc.map_or("other", Rpc::path);
         let caller = request.extensions().get::<Arc<Caller>>().cloned();
         let client_count = ClientCount::read(&mut request);
         if let Some(caller) = &caller {
@@ -168,124 +163,5 @@ impl Middleware {
             body.check_length(move |bytes| state.limits.check_admin_message(&user, &organization, bytes));
         }
         Body::new(body)
-    }
-}
-
-/// Records the latency and the status of a completed request.
-pub fn record_metrics(metrics: &Metrics, label: &str, grpc: Grpc, started: Instant) {
-    let latency = metrics.rpc_seconds.with_label_values(&[label]);
-    latency.observe(started.elapsed().as_secs_f64());
-    let completed = metrics.rpc_total.with_label_values(&[label, status_label(grpc)]);
-    completed.inc();
-}
-
-/// Returns whether a status is the client's fault, so that a retry would fail again. Transient
-/// errors are never delayed.
-pub const fn is_client_error(grpc: Grpc) -> bool {
-    matches!(
-        grpc,
-        Grpc::InvalidArgument
-            | Grpc::NotFound
-            | Grpc::PermissionDenied
-            | Grpc::Unauthenticated
-            | Grpc::Unimplemented
-    )
-}
-
-/// Adds Haltgate's error detail to a status that tonic generated, and maps it to the code in the
-/// specification.
-pub fn with_detail(status: &Status) -> Status {
-    let failure = match status.code() {
-        Grpc::Internal if status.message().contains("failed to decode") => {
-            RpcError::new(Code::InvalidRequest, status.message())
-        }
-        Grpc::OutOfRange => RpcError::new(Code::MessageTooLarge, status.message()),
-        // Keep the status code, because probes and tools rely on it.
-        other => {
-            let failure = RpcError::new(code_from_grpc(other), status.message());
-            let mut status = status.clone();
-            let detail = MetadataValue::from_bytes(&failure.to_detail());
-            status.metadata_mut().insert_bin(METADATA_KEY, detail);
-            return status;
-        }
-    };
-    failure.to_status()
-}
-
-/// Returns the metric label of a path. Unknown paths share the label `other` to bound the
-/// cardinality.
-fn rpc_label(route: &str) -> &'static str {
-    Rpc::from_route(route).map_or("other", Rpc::path)
-}
-
-const fn status_label(grpc: Grpc) -> &'static str {
-    match grpc {
-        Grpc::Ok => "OK",
-        Grpc::Cancelled => "CANCELLED",
-        Grpc::Unknown => "UNKNOWN",
-        Grpc::InvalidArgument => "INVALID_ARGUMENT",
-        Grpc::DeadlineExceeded => "DEADLINE_EXCEEDED",
-        Grpc::NotFound => "NOT_FOUND",
-        Grpc::AlreadyExists => "ALREADY_EXISTS",
-        Grpc::PermissionDenied => "PERMISSION_DENIED",
-        Grpc::ResourceExhausted => "RESOURCE_EXHAUSTED",
-        Grpc::FailedPrecondition => "FAILED_PRECONDITION",
-        Grpc::Aborted => "ABORTED",
-        Grpc::OutOfRange => "OUT_OF_RANGE",
-        Grpc::Unimplemented => "UNIMPLEMENTED",
-        Grpc::Internal => "INTERNAL",
-        Grpc::Unavailable => "UNAVAILABLE",
-        Grpc::DataLoss => "DATA_LOSS",
-        Grpc::Unauthenticated => "UNAUTHENTICATED",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use haltgate_protocol::{Code, RpcError};
-    use tonic::{Code as Grpc, Status};
-
-    use super::{rpc_label, with_detail};
-
-    #[test]
-    fn tonic_errors_get_error_detail() {
-        let rows = [
-            (
-                Status::out_of_range("too large"),
-                Grpc::ResourceExhausted,
-                Code::MessageTooLarge,
-            ),
-            (
-                Status::internal("failed to decode Protobuf message: x"),
-                Grpc::InvalidArgument,
-                Code::InvalidRequest,
-            ),
-            (Status::internal("other"), Grpc::Internal, Code::Internal),
-            (
-                Status::unimplemented("no such path"),
-                Grpc::Unimplemented,
-                Code::InvalidRequest,
-            ),
-            (
-                Status::cancelled("gone"),
-                Grpc::Cancelled,
-                Code::DaemonUnavailable,
-            ),
-        ];
-        for (status, grpc, code) in rows {
-            let detailed = with_detail(&status);
-            assert_eq!(detailed.code(), grpc);
-            assert_eq!(RpcError::from_status(&detailed).code, code, "{status}");
-        }
-    }
-
-    #[test]
-    fn unknown_paths_share_one_label() {
-        assert_eq!(
-            rpc_label("/shackle.v1.ShackleDaemon/PreExec"),
-            "shackle.v1.ShackleDaemon/PreExec"
-        );
-        assert_eq!(rpc_label("/grpc.health.v1.Health/Check"), "other");
-        assert_eq!(rpc_label("/anything"), "other");
     }
 }

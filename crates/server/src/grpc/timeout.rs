@@ -7,6 +7,11 @@ use tonic::metadata::MetadataMap;
 
 use crate::config::DEADLINE_MAX_MS;
 
+/// The longest time from a request's headers to the response headers, including the time to receive
+/// the message. A shorter client timeout takes precedence. Streams send their response headers
+/// immediately.
+pub const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+
 /// Returns the timeout of the request that has this metadata.
 pub fn request_timeout(metadata: &MetadataMap, default_ms: u64) -> Duration {
     handler_timeout(grpc_timeout(metadata.as_ref()), default_ms)

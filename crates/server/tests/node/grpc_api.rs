@@ -4,6 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use haltgate_audit::Detail;
+use haltgate_protocol::codec::{Bytes, BytesCodec};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
 use haltgate_protocol::proto::haltgate::admin::v1::guards_client::GuardsClient;
@@ -11,6 +12,7 @@ use haltgate_protocol::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use haltgate_protocol::proto::haltgate::audit::v1 as audit;
 use haltgate_protocol::proto::haltgate::audit::v1::audit_client::AuditClient;
 use haltgate_protocol::proto::shackle::v1 as shackle;
+use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError};
 use rcgen::ExtendedKeyUsagePurpose;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -25,6 +27,25 @@ use crate::multiplex::count_allowed;
 struct RawMessage {
     #[prost(bytes = "vec", tag = "1")]
     session_id: Vec<u8>,
+}
+
+#[tokio::test]
+async fn request_is_decoded_only_after_its_admission() {
+    let node = TestNode::start("").await.unwrap();
+    for (caller, expected) in [
+        ("cluster/admin/root", GrpcCode::PermissionDenied),
+        ("org/acme/agent/bot-1", GrpcCode::InvalidArgument),
+    ] {
+        let mut grpc = tonic::client::Grpc::new(node.connect(caller).await.unwrap());
+        for rpc in [Rpc::PreExec, Rpc::WatchControl] {
+            grpc.ready().await.unwrap();
+            let malformed = Request::new(Bytes::from_static(&[0xff]));
+            let path = PathAndQuery::from_static(rpc.route());
+            let rejected = grpc.unary(malformed, path, BytesCodec).await.unwrap_err();
+            assert_eq!(rejected.code(), expected, "{caller} calls {rpc:?}");
+        }
+    }
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

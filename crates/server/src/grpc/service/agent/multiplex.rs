@@ -24,8 +24,8 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
 use crate::auth::admission::RequestContext;
-use crate::grpc::middleware::{is_client_error, record_metrics, with_detail};
 use crate::grpc::service::{ResponseStream, SEND_BUFFER_MAX, Sender, agent, send};
+use crate::grpc::status::{is_client_error, record_metrics, with_detail};
 use crate::grpc::subscription::LIVENESS_INTERVAL;
 use crate::grpc::timeout::handler_timeout;
 use crate::identity::caller::Caller;

@@ -23,8 +23,8 @@ use haltgate_store::{RECORDS_PER_BATCH, StateView};
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::{self, Target};
-use crate::grpc::middleware::REQUEST_TIMEOUT_MAX;
 use crate::grpc::service::audit::query_index;
+use crate::grpc::timeout::REQUEST_TIMEOUT_MAX;
 use crate::state::ServerState;
 
 /// The number of stored guards that are loaded in case their audit entries have been pruned.
