@@ -1,8 +1,8 @@
 //! Passes each RPC in the table of `haltgate_protocol::rpc` to its handler in [`service`].
 //!
-//! Handlers are called only by [`admit_and_handle`], so no RPC can omit authorization. A request
-//! is decoded only after its admission, because a decoded message can be many times larger than
-//! the bytes that the caller's quota counts.
+//! Handlers are called only by [`admit_and_handle`], so no RPC can omit authorization. Except on a
+//! `Multiplex` stream, a request is decoded only after its admission, because it can then be many
+//! times larger than the bytes that the caller's quota counts.
 
 use std::sync::Arc;
 

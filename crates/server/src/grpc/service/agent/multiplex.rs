@@ -111,7 +111,11 @@ async fn read(
             }
             // A rejected request has no permit. Waiting for space in the queue limits how many
             // rejections a client that does not read can accumulate.
-            Err(failure) => send(queue, complete(Err(failure), None)).await?,
+            Err(failure) => {
+                // No quota covers the decoded request during this wait.
+                drop(message);
+                send(queue, complete(Err(failure), None)).await?;
+            }
         }
     }
     Ok(())
