@@ -90,8 +90,7 @@ def test_approver_sees_and_approves_a_call(
     response = cluster.submit_call("pay", amount=250, to="Zoë <b>")
     row = page.get_by_role("link", name="pay")
     if not script:
-        while not row.count():
-            page.reload()
+        until(lambda: page.reload() and row.count())
     expect(row.first).to_be_visible(timeout=2_000)
     row.first.click()
     expect(page.get_by_text("Zoë <b>", exact=True)).to_be_visible()
@@ -185,8 +184,7 @@ def test_halt_is_shown_as_complete_only_after_every_node_confirms(
         paused.send_signal(signal.SIGCONT)
     if not script:
         page.goto(page.url)
-        while not page.get_by_text("org/acme is stopped").count():
-            page.reload()
+        until(lambda: page.reload() and page.get_by_text("org/acme is stopped").count())
     expect(active_halts.get_by_text("org/acme is stopped")).to_be_visible(timeout=10_000)
     if script:
         assert_fits_screen(page)
