@@ -180,5 +180,6 @@ fn applied_channel_survives_failover_and_its_url_stays_secret() {
         cluster.export_audit_chain(leader),
         cluster.log_tail(leader)
     );
-    assert!(records.contains("change_channel") && !records.contains("hunter"));
+    assert!(records.contains("channel_changed"));
+    assert!(!records.contains("hunter"));
 }
