@@ -284,6 +284,9 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("approval_id", Unchanged, |message| {
                 message.approval_id = text("apr_1")
             }),
+            ("enclosing_sessions", Unchanged, |message| {
+                message.enclosing_sessions = vec![message.session_id.clone()]
+            }),
             ("follow_approval", Unchanged, |message| {
                 message.follow_approval = true
             }),
