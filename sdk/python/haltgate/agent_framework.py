@@ -32,7 +32,7 @@ from haltgate._adapters import interception
 from haltgate._adapters.arguments import Arguments, schema_validator, tool_name, with_defaults
 from haltgate._adapters.authorizer import AnySession, Authorizer, Estimate, Origin, refusal
 from haltgate._adapters.interception import assigned, intercept
-from haltgate._adapters.metering import Meter, attribute, count
+from haltgate._adapters.model_step import Step, attribute, count
 from haltgate._models.usage import Usage
 from haltgate._transport.client_logic import Wait
 from haltgate.verdict import Denied, RunStopped
@@ -102,68 +102,24 @@ class _ChatMeter(ChatMiddleware):
         self._authorizer = authorizer
 
     async def process(self, context: ChatContext, call_next: Callable[[], Awaitable[None]]) -> None:
-        options = dict(context.options or {})
-        tools = [
-            tool.to_json_schema_spec() if isinstance(tool, FunctionTool) else tool
-            for tool in options.get("tools") or ()
-        ]
-        messages = [_contents(message) for message in context.messages]
-        meter = Meter(
-            self._authorizer,
-            options.get("model") or attribute(context.client, "model"),
-            [options.get("instructions"), messages, tools, options.get("response_format")],
-            limit=options.get("max_tokens"),
-            thinking=options.get("thinking"),
-            provider=attribute(context.client, "OTEL_PROVIDER_NAME"),
-            client=context.client,
-        )
-
-        async def send() -> Any:
-            if meter.limit:
-                context.options = {**options, "max_tokens": meter.limit}
-            try:
-                await call_next()
-            finally:
-                # Other middleware can repeat the request, which then gets a new limit.
-                context.options = options
-            return context.result
-
+        model = attribute(context.options, "model") or attribute(context.client, "model")
+        step = Step(self._authorizer, model, attribute(context.client, "OTEL_PROVIDER_NAME"))
         async with AsyncExitStack() as stack:
-            await stack.enter_async_context(meter)
-            # A request that finished in the background would overwrite the `context` of a retry.
-            result = await meter.send(send)
+            await stack.enter_async_context(step)
+            await step.send(call_next)
+            result: Any = context.result
             if not isinstance(result, ResponseStream):
-                meter.received([*map(_contents, attribute(result, "messages") or ())])
-                meter.done(_usage(result))
+                step.usage = _usage(result)
                 return
             unfinished = stack.pop_all()
 
-        async def resend() -> AsyncIterator[Any]:
-            nonlocal result
-            # The caller is already reading `context.result`, which `send` replaces.
-            metered = context.result
-            result = await send()
-            context.result = metered
-            async for update in result:
-                yield update
-
         async def updates() -> AsyncIterator[Any]:
-            async with unfinished, aclosing(meter.stream(result, _contents, resend)) as stream:
+            async with unfinished, aclosing(step.stream(result)) as stream:
                 async for update in stream:
                     yield update
-                meter.done(_usage(await result.get_final_response()))
+                step.usage = _usage(await result.get_final_response())
 
         context.result = ResponseStream(updates(), finalizer=lambda _: result.get_final_response())
-
-
-def _contents(message: Any) -> list[Any]:
-    """Returns the parts of a message or an update that a model reads or writes."""
-    parts = []
-    for content in message.contents:
-        part = [attribute(content, name) for name in ("text", "name", "arguments", "result")]
-        # The estimate recognizes an inline image or file by the data URL in the field `url`.
-        parts.append([*part, {"url": uri}] if (uri := attribute(content, "uri")) else part)
-    return parts
 
 
 def _usage(response: Any) -> Usage:

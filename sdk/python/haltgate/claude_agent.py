@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
 import re
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -29,29 +28,23 @@ from claude_agent_sdk import (
 from claude_agent_sdk._internal.query import Query
 from claude_agent_sdk._internal.sdk_mcp_bridge import SdkMcpBridge
 from claude_agent_sdk._internal.transport.subprocess_cli import (
-    SubprocessCLITransport,
     _make_paths_absolute,
     _protect_settings_file,
 )
 
 from haltgate._adapters.arguments import Arguments, canonical, schema_validator
 from haltgate._adapters.authorizer import AnySession, Authorizer, Estimate, Execution, Origin
-from haltgate._adapters.claude_estimates import NO_FALLBACK
-from haltgate._adapters.claude_turn import Turn, is_true
+from haltgate._adapters.claude_process import DENIAL_KEY, ClaudeProcess
 from haltgate._adapters.interception import assigned, intercept
-from haltgate._models.call import warn_once
-from haltgate._models.run_proxy import is_proxied, proxy_url
-from haltgate._tags import TAGS_HEADER, tags_header
 from haltgate._transport.client_logic import Wait, parse_wait
 from haltgate.verdict import Denied, RunStopped
 
 # Claude Code's timeout for the hook exceeds the approval wait by this many seconds.
 _HOOK_TIMEOUT_MARGIN = 15.0
-# A model call can wait this many seconds for other calls' holds and for a rate limit.
-_MODEL_CALL_WAIT = 120.0
+# The hook before a model call has this many seconds, in which it may have to start a proxy.
+_MODEL_HOOK_TIMEOUT = 120.0
 # This variable turns on bare mode, in which Claude Code runs no hooks.
 _NO_BARE_MODE = {"CLAUDE_CODE_SIMPLE": "0"}
-_CLOUD_VARIABLE = re.compile("CLAUDE_CODE_USE_(BEDROCK|MANTLE|VERTEX|FOUNDRY|ANTHROPIC_)")
 _CHANGED_INPUT = "A hook changed the arguments that Haltgate checked."
 
 
@@ -64,8 +57,8 @@ def guard(
 ) -> ClaudeAgentOptions:
     """Returns a copy of `options` with hooks that authorize each built-in and MCP tool call.
 
-    A call that Haltgate allows must still pass Claude Code's own permission rules. The hooks also
-    check the run before each model call of the agent loop, and report the usage that the SDK sees.
+    A call that Haltgate allows must still pass Claude Code's own permission rules. Claude Code
+    also sends its model requests to the session's proxy.
 
     Args:
         options: The options to copy.
@@ -94,11 +87,10 @@ def guard(
             for other in hooks[event]
         ]
     timeout = parse_wait(wait) + _HOOK_TIMEOUT_MARGIN
-    blocking: dict[str, Any] = {"timeout": timeout + _MODEL_CALL_WAIT, "on_failure": "block"}
+    blocking: dict[str, Any] = {"timeout": _MODEL_HOOK_TIMEOUT, "on_failure": "block"}
     for event, matcher in {
         "PreToolUse": HookMatcher(hooks=[guarded.before], timeout=timeout, on_failure="block"),
         "UserPromptSubmit": HookMatcher(hooks=[guarded.before_model], **blocking),
-        "PreCompact": HookMatcher(hooks=[guarded.before_compaction]),
         "PostToolUse": HookMatcher(hooks=[guarded.after]),
         "PostToolUseFailure": HookMatcher(hooks=[guarded.after]),
         "PostToolBatch": HookMatcher(hooks=[guarded.after_batch], **blocking),
@@ -109,11 +101,7 @@ def guard(
         options,
         hooks=hooks,
         can_use_tool=can_use_tool,
-        # Only stream events have the final usage of a response. `Turn` removes them again.
-        include_partial_messages=True,
-        # The same goes for the last response of a subagent, which has only text.
-        forward_subagent_text=True,
-        env={NO_FALLBACK: os.environ.get(NO_FALLBACK, "1"), **options.env, **_NO_BARE_MODE},
+        env={**options.env, **_NO_BARE_MODE},
         settings=_settings(options),
         extra_args={
             name: value for name, value in options.extra_args.items() if name != "settings"
@@ -158,54 +146,32 @@ class _Call:
 # Several processes can share one options object, so the calls are stored in the SDK's `Query`.
 _calls: ContextVar[dict[tuple[str | None, str | None], _Call]] = ContextVar("haltgate_calls")
 _CALLS_ATTRIBUTE = "_haltgate_calls"
-_turn: ContextVar[Turn] = ContextVar("haltgate_turn")
-_TURN_ATTRIBUTE = "_haltgate_turn"
-
-
-def _own_hooks(callbacks: list[Any]) -> _Hooks | None:
-    owners = [getattr(callback, "__self__", None) for callback in callbacks]
-    return next((owner for owner in owners if isinstance(owner, _Hooks)), None)
-
-
-async def _connect(connect: Callable[..., Any], transport: SubprocessCLITransport) -> Any:
-    """Adds the session's tags when Claude Code starts, because runs can share their options."""
-    options = transport._options
-    matchers = (options.hooks or {}).get("UserPromptSubmit", [])
-    hooks = _own_hooks([hook for each in matchers for hook in each.hooks])
-    if hooks and proxy_url() and (tags := hooks.authorizer.session._tags):
-        added = _tag_variables({**os.environ, **options.env}, tags)
-        transport._options = dataclasses.replace(options, env={**options.env, **added})
-    return await connect(transport)
-
-
-def _tag_variables(env: dict[str, str], tags: dict[str, str]) -> dict[str, str]:
-    """Returns the variables with which Claude Code sends tags to the proxy of `haltgate run`."""
-    # Tags must not reach a provider, or become part of a signed request.
-    uses_cloud = any(_CLOUD_VARIABLE.match(name) and is_true(env[name]) for name in env)
-    if uses_cloud or not is_proxied(env.get("ANTHROPIC_BASE_URL", ""), None):
-        warn_once(
-            "the proxy of haltgate run does not get the session's tags, because Claude Code does "
-            "not use its ANTHROPIC_BASE_URL; budgets for these tags may miss its model calls"
-        )
-        return {}
-    lines = env.get("ANTHROPIC_CUSTOM_HEADERS", "").splitlines()
-    own = [line for line in lines if line.partition(":")[0].strip().lower() == TAGS_HEADER]
-    value = tags_header(",".join(line.partition(":")[2].strip() for line in own), tags)
-    others = [line for line in lines if line not in own]
-    return {"ANTHROPIC_CUSTOM_HEADERS": "\n".join([*others, f"{TAGS_HEADER}: {value}"])}
+_process: ContextVar[ClaudeProcess] = ContextVar("haltgate_process")
+_PROCESS_ATTRIBUTE = "_haltgate_process"
 
 
 async def _start(start: Callable[..., Any], query: Query) -> Any:
     """Sets `_calls` for the task that reads from Claude Code, and for the hooks that it runs."""
     matchers = query.hooks.get("UserPromptSubmit", [])
-    hooks = _own_hooks([hook for each in matchers for hook in each["hooks"]])
-    if hooks and _TURN_ATTRIBUTE not in vars(query):
-        vars(query)[_TURN_ATTRIBUTE] = Turn(hooks.authorizer, hooks.options, query)
+    owners = [getattr(hook, "__self__", None) for each in matchers for hook in each["hooks"]]
+    hooks = next((owner for owner in owners if isinstance(owner, _Hooks)), None)
+    if hooks and _PROCESS_ATTRIBUTE not in vars(query):
+        # The application can have changed the options that `guard` returned.
+        env = getattr(query.transport, "_options", hooks.options).env
+        vars(query)[_PROCESS_ATTRIBUTE] = ClaudeProcess(hooks.authorizer, env, query)
     with (
         assigned(_calls, vars(query).setdefault(_CALLS_ATTRIBUTE, {})),
-        assigned(_turn, vars(query).get(_TURN_ATTRIBUTE)),
+        assigned(_process, vars(query).get(_PROCESS_ATTRIBUTE)),
     ):
         return await start(query)
+
+
+async def _initialize(initialize: Callable[..., Any], query: Query) -> Any:
+    """Redirects the process before its first prompt, because a slash command runs no hook."""
+    response = await initialize(query)
+    if process := vars(query).get(_PROCESS_ATTRIBUTE):
+        await process.redirect()
+    return response
 
 
 async def _receive_frame(
@@ -213,7 +179,7 @@ async def _receive_frame(
 ) -> Any:
     """Raises the denial that ended a turn, in place of the turn's result."""
     message = await receive(query, *args, **kwargs)
-    if message and (denial := message.get(Turn.DENIAL_KEY)):
+    if message and (denial := message.get(DENIAL_KEY)):
         raise denial
     return message
 
@@ -230,11 +196,9 @@ async def _close(close: Callable[..., Any], query: Query) -> Any:
                 # The tool may have started, so the call is charged.
                 call.execution.done(ok=False, error="cancelled")
                 call.execution.finish()
-        if turn := vars(query).get(_TURN_ATTRIBUTE):
-            await turn.close()
 
 
-intercept(SubprocessCLITransport, "connect", _connect)
+intercept(Query, "initialize", _initialize)
 intercept(Query, "start", _start)
 intercept(Query, "receive_frame", _receive_frame)
 intercept(Query, "close", _close)
@@ -260,22 +224,13 @@ class _Hooks:
 
     async def before_model(self, event: Any, tool_use_id: str | None, context: HookContext) -> Any:
         """Ends the turn unless Claude Code may send its next request to the model."""
-        turn = _turn.get()
-        await turn.before_request(
-            event.get("prompt") or event.get("tool_calls"), event.get("agent_id")
-        )
-        return _end_turn(turn)
-
-    async def before_compaction(
-        self, event: Any, tool_use_id: str | None, context: HookContext
-    ) -> Any:
-        await _turn.get().read_initial_totals()
-        return {}
+        await _process.get().before_request()
+        return _end_turn()
 
     async def before(self, event: Any, tool_use_id: str | None, context: HookContext) -> Any:
         execution = await self._begin(_call_for(event), event["tool_name"], event["tool_input"])
         if isinstance(execution, Denied):
-            return {**_deny(execution.model_message), **_end_turn(_turn.get())}
+            return {**_deny(execution.model_message), **_end_turn()}
         is_changed = canonical(execution.values) != canonical(event["tool_input"])
         return _hook_output(updatedInput=execution.values) if is_changed else {}
 
@@ -361,7 +316,7 @@ class _Hooks:
         try:
             execution = await self.authorizer.begin_async(tool, arguments, call.origin)
         except RunStopped as stop:
-            _turn.get().denial = stop
+            _process.get().denial = stop
             return stop
         if isinstance(execution, Execution):
             if call.execution:
@@ -398,8 +353,9 @@ async def _list_schemas(name: str, server: Any) -> dict[str, Any]:
     return {_normalize(tool["name"]): tool["inputSchema"] for tool in response["result"]["tools"]}
 
 
-def _end_turn(turn: Turn) -> dict[str, Any]:
-    return {"continue_": False, "stopReason": str(turn.denial)} if turn.denial else {}
+def _end_turn() -> dict[str, Any]:
+    denial = _process.get().denial
+    return {"continue_": False, "stopReason": str(denial)} if denial else {}
 
 
 def _deny(reason: str) -> dict[str, Any]:

@@ -38,7 +38,7 @@ from haltgate._adapters.arguments import (
 )
 from haltgate._adapters.authorizer import Authorizer, Estimate, Execution, Origin
 from haltgate._adapters.interception import assigned, intercept
-from haltgate._adapters.metering import Meter, attribute
+from haltgate._adapters.model_step import Step, attribute, running_step
 from haltgate._models.usage import Usage
 from haltgate._transport.client_logic import Wait
 from haltgate.client import Session
@@ -49,8 +49,6 @@ _ENTRY_POINTS = frozenset({"func", "_run", "_arun", "run", "arun"})
 # These methods validate the arguments, and then use another entry point.
 _VALIDATING_METHODS = {BaseTool.run, BaseTool.arun, Tool.run, Tool.arun, CrewStructuredTool._run}
 _UNGUARDED_ATTRIBUTE = "_haltgate_unguarded"
-# The fields in which CrewAI's models keep their output limit, in order of precedence.
-_LIMIT_FIELDS = ("max_output_tokens", "max_completion_tokens", "max_tokens")
 
 # CrewAI has no object that is common to all the tools of a run, so a guard covers the process.
 _guard_lock = threading.Lock()
@@ -330,101 +328,49 @@ def _is_tool_method(function: Any) -> bool:
     return is_validating or hasattr(function, _UNGUARDED_ATTRIBUTE)
 
 
-class _ModelRequest:
-    """One call of a model's `call` or `acall` method."""
-
-    def __init__(self, authorizer: Authorizer, llm: Any, args: Any, kwargs: dict[str, Any]) -> None:
-        if stop := _take_stop():
-            raise stop
-        request = {**dict(zip(("messages", "tools"), args)), **kwargs}
-        fields = [name for name in _LIMIT_FIELDS if name in type(llm).model_fields]
-        own = next((name for name in fields if getattr(llm, name)), None)
-        # Only OpenAI's own server needs `max_completion_tokens`, and Gemini ignores `max_tokens`.
-        needs_first = fields[0] == "max_output_tokens" or (not own and llm.provider == "openai")
-        self.llm, self.limit_field = llm, fields[0] if needs_first else own or "max_tokens"
-        self.usage = UsageMetrics()
-        self.stop: RunStopped | None = None
-        thinking = attribute(llm, "thinking.budget_tokens")
-        self.meter = Meter(
-            authorizer,
-            llm.model,
-            [request.get(name) for name in ("messages", "tools", "response_model")],
-            limit=getattr(llm, own) if own else None,
-            thinking={"budget_tokens": thinking},
-            provider=llm.provider,
-            subagent=attribute(request, "from_agent.role"),
-            client=llm,
-        )
-
-    def finish(self, result: Any) -> Any:
-        self.meter.received(result)
-        # A model can catch the exception that cut its stream, and return the partial text.
-        if self.stop:
-            raise self.stop
-        return result
-
-
-_model_request: ContextVar[_ModelRequest | None] = ContextVar("haltgate_request", default=None)
-
-
 def _get_model_attribute(llm: Any, name: str) -> Any:
-    """Replaces `__getattribute__` for all models, so that their calls are metered and limited.
-
-    CrewAI's hooks receive neither the usage nor the output limit. A model can be shared between
-    threads, so its limit is replaced only for the context that is making the request.
-    """
+    """Replaces `__getattribute__` for all models, because CrewAI's hooks do not surround a call."""
     value = object.__getattribute__(llm, name)
-    if name in _LIMIT_FIELDS and (request := _model_request.get()):
-        is_limit = request.llm is llm and request.limit_field == name
-        return request.meter.limit or value if is_limit else value
     if name not in ("call", "acall") or _authorizer is None:
         return value
+
+    def new_step(authorizer: Authorizer, kwargs: dict[str, Any]) -> Step:
+        if stop := _take_stop():
+            raise stop
+        return Step(authorizer, llm.model, llm.provider, attribute(kwargs, "from_agent.role"))
 
     def call(*args: Any, **kwargs: Any) -> Any:
         if (authorizer := _authorizer) is None:
             return value(*args, **kwargs)
-        request = _ModelRequest(authorizer, llm, args, kwargs)
-        with request.meter, assigned(_model_request, request):
-            return request.finish(request.meter.send_sync(lambda: value(*args, **kwargs)))
+        with new_step(authorizer, kwargs) as step, step.sending():
+            return value(*args, **kwargs)
 
     async def acall(*args: Any, **kwargs: Any) -> Any:
         if (authorizer := _authorizer) is None:
             return await value(*args, **kwargs)
-        request = _ModelRequest(authorizer, llm, args, kwargs)
-        async with request.meter:
-            with assigned(_model_request, request):
-                return request.finish(await request.meter.send(lambda: value(*args, **kwargs)))
+        async with new_step(authorizer, kwargs) as step:
+            return await step.send(lambda: value(*args, **kwargs))
 
     return functools.wraps(value)(call if name == "call" else acall)
 
 
 def _record_usage(track: Callable[..., Any], llm: Any, usage_data: Any) -> Any:
     """Wraps the method to which a model passes the usage of each response."""
-    request = _model_request.get()
-    if request and request.llm is llm and (usage := UsageMetrics.from_provider_dict(usage_data)):
-        total = request.usage
-        total.add_usage_metrics(usage)
-        request.meter.done(
-            Usage(
-                total.prompt_tokens,
-                total.completion_tokens,
-                cache_read_tokens=total.cached_prompt_tokens,
-                cache_write_tokens=total.cache_creation_tokens,
-            )
+    if (step := running_step.get()) and (usage := UsageMetrics.from_provider_dict(usage_data)):
+        step.usage = Usage(
+            step.usage.input_tokens + usage.prompt_tokens,
+            step.usage.output_tokens + usage.completion_tokens,
+            step.usage.cache_read_tokens + usage.cached_prompt_tokens,
+            step.usage.cache_write_tokens + usage.cache_creation_tokens,
         )
     return track(llm, usage_data)
 
 
-def _record_chunk(emit: Callable[..., Any], llm: Any, chunk: str, *args: Any, **kwargs: Any) -> Any:
+def _check_chunk(emit: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Wraps the method to which a model passes each chunk of a stream, and cuts it on a halt."""
-    if (request := _model_request.get()) and request.llm is llm:
-        request.meter.received(chunk)
-        try:
-            request.meter.raise_if_stopped()
-        except RunStopped as stop:
-            request.stop = stop
-            raise
-    return emit(llm, chunk, *args, **kwargs)
+    if step := running_step.get():
+        step.raise_if_stopped()
+    return emit(*args, **kwargs)
 
 
 def _end_execution(check: Callable[..., Any], agent: Any, error: Exception, task: Any) -> Any:
@@ -439,7 +385,7 @@ def _end_execution(check: Callable[..., Any], agent: Any, error: Exception, task
 intercept(Agent, "_check_execution_error", _end_execution)
 BaseLLM.__getattribute__ = _get_model_attribute  # type: ignore[method-assign]
 intercept(BaseLLM, "_track_token_usage_internal", _record_usage)
-intercept(BaseLLM, "_emit_stream_chunk_event", _record_chunk)
+intercept(BaseLLM, "_emit_stream_chunk_event", _check_chunk)
 BaseTool.__getattribute__ = _get_attribute  # type: ignore[method-assign]
 CrewStructuredTool.__getattribute__ = _get_attribute  # type: ignore[method-assign]
 intercept(BaseTool, "_validate_kwargs", interception.record_validation)

@@ -33,7 +33,7 @@ from haltgate._adapters.authorizer import (
     refusal,
 )
 from haltgate._adapters.interception import assigned, intercept
-from haltgate._adapters.metering import Meter, attribute, check_run, count
+from haltgate._adapters.model_step import Step, count
 from haltgate._models.usage import Usage
 from haltgate._transport.client_logic import Wait
 from haltgate.verdict import Denied, RunStopped
@@ -353,7 +353,8 @@ async def _run_model(
 
     async def metered(authorizer: Authorizer, source: Any) -> AsyncGenerator[Any, None]:
         try:
-            async with aclosing(_meter(authorizer, flow, source, context, request)) as stream:
+            step = Step(authorizer, request.model, agent=context.agent.name)
+            async with aclosing(_run_step(step, source)) as stream:
                 async for response in stream:
                     yield response
         except Denied as denied:
@@ -362,7 +363,8 @@ async def _run_model(
 
     if isinstance(plugin, HaltgatePlugin) and context.run_config.support_cfc:
         # This option uses the Live API, whose connection is not a sequence of requests.
-        await plugin._authorizer.session._run_async(check_run(plugin._authorizer))
+        async with Step(plugin._authorizer, request.model) as step:
+            step.is_free = True
     elif isinstance(plugin, HaltgatePlugin):
         responses = metered(plugin._authorizer, responses)
     async with aclosing(run(flow, responses, context, request, *args, **kwargs)) as stream:
@@ -372,52 +374,19 @@ async def _run_model(
         raise denials[0]
 
 
-async def _meter(
-    authorizer: Authorizer, flow: Any, responses: Any, context: Any, request: Any
-) -> AsyncGenerator[Any, None]:
-    config = request.config
-    meter = Meter(
-        authorizer,
-        request.model,
-        [config.system_instruction, request.contents, config.tools, config.response_schema],
-        limit=config.max_output_tokens,
-        thinking={"budget_tokens": max(0, count(config, "thinking_config.thinking_budget"))},
-        subagent=context.agent.name,
-        client=attribute(context.agent, "canonical_model"),
-    )
-
-    async def resend() -> AsyncGenerator[Any, None]:
-        config.max_output_tokens = meter.limit
-        is_streamed = context.run_config.streaming_mode.name == "SSE"
-        model = await flow._get_llm(context)
-        async with aclosing(model.generate_content_async(request, stream=is_streamed)) as stream:
-            async for response in stream:
-                yield response
-
+async def _run_step(step: Step, responses: Any) -> AsyncGenerator[Any, None]:
     # ADK runs a response's tools before it reads on. Complete responses are therefore held back
-    # until the usage has been reported, or the tools would find the budget still held.
+    # until the request has ended, or the tools would find the budget still held.
     complete: list[Any] = []
-    async with (
-        meter,
-        aclosing(meter.stream(responses, _output, resend)) as stream,
-    ):
-        config.max_output_tokens = meter.limit or config.max_output_tokens
-        usage = Usage(0, 0)
+    async with step, aclosing(step.stream(responses)) as stream:
         async for response in stream:
             if response.usage_metadata:
-                usage = _usage(response)
+                step.usage = _usage(response)
             complete.append(response)
             while response.partial and complete:
                 yield complete.pop(0)
-        meter.done(usage)
     for response in complete:
         yield response
-
-
-def _output(response: Any) -> Any:
-    """Returns what the model has written, without the structure that each chunk repeats."""
-    parts = attribute(response, "content.parts") or ()
-    return "".join(part.text for part in parts) if all(part.text for part in parts) else parts
 
 
 def _usage(response: Any) -> Usage:

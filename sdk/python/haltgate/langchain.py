@@ -8,21 +8,19 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
+import weakref
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import Any, NoReturn
 from uuid import UUID
 
 from langchain.agents.middleware import AgentMiddleware
 from langchain.agents.middleware.types import ModelRequest, ModelResponse, ToolCallRequest
-from langchain_core.callbacks import AsyncCallbackManager, BaseCallbackHandler
+from langchain_core.callbacks import AsyncCallbackManager, BaseCallbackHandler, CallbackManager
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.outputs import LLMResult
 from langchain_core.tools import BaseTool, ToolException
 from langchain_core.tools.base import _get_runnable_config_param, _is_tool_call
-from langchain_core.tracers.context import register_configure_hook
-from langchain_core.utils.function_calling import convert_to_openai_tool
 from langgraph.errors import GraphBubbleUp, ParentCommand, is_invalid_resume
 from langgraph.prebuilt.tool_node import _get_all_injected_args
 from langgraph.types import Command
@@ -44,21 +42,15 @@ from haltgate._adapters.authorizer import (
     Origin,
     refusal,
 )
-from haltgate._adapters.interception import assigned, intercept
+from haltgate._adapters.interception import intercept
 from haltgate._adapters.langgraph import ToolStep
-from haltgate._adapters.metering import Meter, attribute, count
-from haltgate._http import hooks
+from haltgate._adapters.model_step import Step, attribute, count, running_step
+from haltgate._models.proxy import current_step
 from haltgate._models.usage import Usage
 from haltgate._transport.client_logic import Wait
 from haltgate.verdict import ApprovalPending, Denied, RunStopped
 
 Result = ToolMessage | Command[Any]
-
-# The names under which chat models accept an output limit.
-_LIMIT_FIELDS = ("max_tokens", "max_output_tokens", "max_completion_tokens")
-# This is set while the middleware meters a model call, and LangChain adds it to the callbacks.
-_recorder: ContextVar[BaseCallbackHandler | None] = ContextVar("haltgate_recorder", default=None)
-register_configure_hook(_recorder, inheritable=False)
 
 
 class _RunStopped(RunStopped, GraphBubbleUp):
@@ -100,9 +92,9 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
     def wrap_model_call(
         self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], ModelResponse[Any]]
     ) -> ModelResponse[Any]:
-        with self._meter(request) as meter, assigned(_recorder, _OutputRecorder(meter)):
-            response = meter.send_sync(lambda: handler(_with_limit(request, meter.limit)))
-            _record_usage(meter, response.result)
+        with self._step(request) as step, step.sending():
+            response = handler(request)
+            _record_usage(step, response.result)
             return response
 
     async def awrap_model_call(
@@ -110,36 +102,15 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
         request: ModelRequest[Any],
         handler: Callable[[ModelRequest[Any]], Awaitable[ModelResponse[Any]]],
     ) -> ModelResponse[Any]:
-        async with self._meter(request) as meter:
-            with assigned(_recorder, _OutputRecorder(meter)):
-                response: ModelResponse[Any] = await meter.send(
-                    lambda: handler(_with_limit(request, meter.limit))
-                )
-            _record_usage(meter, response.result)
+        async with self._step(request) as step:
+            response = await step.send(lambda: handler(request))
+            _record_usage(step, response.result)
             return response
 
-    def _meter(self, request: ModelRequest[Any]) -> Meter:
-        model, settings = request.model, request.model_settings
-        describe = attribute(model, "_get_ls_params")
-        params = describe(**settings) if describe else {}
-        field = _limit_field(request)
-        tools = [
-            convert_to_openai_tool(tool) if isinstance(tool, BaseTool) else tool
-            for tool in request.tools
-        ]
-        schema = attribute(request.response_format, "schema")
-        return Meter(
-            self._authorizer,
-            params.get("ls_model_name"),
-            [_contents([request.system_message, *request.messages]), tools, schema],
-            limit=field
-            and (settings.get(field) or attribute(model, field))
-            or params.get("ls_max_tokens"),
-            can_limit=field is not None,
-            thinking=settings.get("thinking") or attribute(model, "thinking"),
-            provider=params.get("ls_provider"),
-            client=model,
-        )
+    def _step(self, request: ModelRequest[Any]) -> Step:
+        describe = attribute(request.model, "_get_ls_params")
+        params = describe(**request.model_settings) if describe else {}
+        return Step(self._authorizer, params.get("ls_model_name"), params.get("ls_provider"))
 
     def wrap_tool_call(
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Result]
@@ -175,131 +146,77 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
         return dataclasses.replace(request, tool=guard(request.tool), runtime=runtime)
 
 
-class _OutputRecorder(BaseCallbackHandler):
-    """Shows a meter the parts of a stream, which middleware does not receive."""
-
-    run_inline = True
-
-    def __init__(self, meter: Meter) -> None:
-        self._meter = meter
-
-    def on_llm_new_token(self, token: Any, **kwargs: Any) -> None:
-        _record_chunk(self._meter, token, kwargs.get("chunk"))
-
-
-# The HTTP layer sees the requests of these models, and can also lower their output limits.
-_HTTP_PROVIDERS = {
-    *("openai", "azure", "deepseek", "xai", "anthropic", "google_genai", "amazon_bedrock"),
-    *("anthropic-bedrock", "groq", "mistral", "fireworks", "together", "openrouter", "perplexity"),
-    *("cerebras", "litellm"),
-}
-
-
 class _ModelCallback(BaseCallbackHandler):
-    """Meters the model calls of a custom graph, a tool or other middleware.
-
-    A callback cannot change a request, so it cannot lower the output limit.
-    """
+    """Meters the model calls of a custom graph, a tool or other middleware."""
 
     raise_error = True
 
     def __init__(self, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
-        self._meters: dict[UUID, Meter] = {}
+        self._steps: dict[UUID, Step] = {}
 
-    def on_chat_model_start(
-        self, serialized: Any, messages: Any, *, run_id: UUID, **kwargs: Any
-    ) -> None:
-        self.on_llm_start(serialized, [*map(_contents, messages)], run_id=run_id, **kwargs)
+    def on_chat_model_start(self, serialized: Any, messages: Any, **kwargs: Any) -> None:
+        self.on_llm_start(serialized, messages, **kwargs)
 
     def on_llm_start(self, serialized: Any, prompts: Any, *, run_id: UUID, **kwargs: Any) -> None:
-        provider = attribute(kwargs, "metadata.ls_provider")
-        if provider in _HTTP_PROVIDERS and hooks.covers(self._authorizer.session):
-            return
-        if not _recorder.get():
-            self._meters[run_id] = Meter(
-                self._authorizer,
-                attribute(kwargs, "metadata.ls_model_name"),
-                [prompts, attribute(kwargs, "invocation_params.tools")],
-                limit=attribute(kwargs, "metadata.ls_max_tokens"),
-                can_limit=False,
-                provider=provider,
-            ).__enter__()
-            self._meters[run_id].announce()
+        if not running_step.get():
+            params = kwargs.get("metadata") or {}
+            step = Step(self._authorizer, params.get("ls_model_name"), params.get("ls_provider"))
+            self._steps[run_id] = step.__enter__()
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, **kwargs: Any) -> None:
-        if meter := self._meters.get(run_id):
-            _record_chunk(meter, token, kwargs.get("chunk"))
-            meter.raise_if_stopped()
+        if step := self._steps.get(run_id):
+            # The reader of a stream shares its context, and may send unrelated requests.
+            if step.requests.is_open:
+                batch = [each.requests is step.requests for each in self._steps.copy().values()]
+                step.requests.is_open = sum(batch) > 1
+            step.raise_if_stopped()
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
-        if meter := self._meters.pop(run_id, None):
-            generations = [each for group in response.generations for each in group]
-            messages = [
-                getattr(each, "message", None) or AIMessage(each.text) for each in generations
-            ]
-            _record_usage(meter, messages)
-            meter.__exit__(None, None, None)
+        if step := self._take(run_id):
+            groups = response.generations
+            _record_usage(step, [attribute(each, "message") for group in groups for each in group])
+            step.__exit__(None, None, None)
 
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        if meter := self._meters.pop(run_id, None):
-            meter.__exit__(type(error), error, None)
+        if step := self._take(run_id):
+            step.__exit__(type(error), error, None)
+
+    def _take(self, run_id: UUID) -> Step | None:
+        if step := self._steps.pop(run_id, None):
+            step.requests.is_open = False
+        return step
 
 
-async def _announce_calls(start: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Announces the calls of a callback again, because it has run in a copy of this context."""
-    runs = await start(*args, **kwargs)
+def _assign_requests(runs: Any) -> Any:
+    """Assigns this context's requests to the steps of a callback, which can run in a copy of it."""
+    requests = None
     for run in runs:
         for handler in run.handlers:
-            if isinstance(handler, _ModelCallback) and (meter := handler._meters.get(run.run_id)):
-                meter.announce()
+            if isinstance(handler, _ModelCallback) and (step := handler._steps.get(run.run_id)):
+                # A batch starts all of its runs before it sends any request.
+                step.requests = requests = requests or step.requests
+                current_step.set(requests)
+                # A canceled run gets no further callback.
+                weakref.finalize(run, handler._take, run.run_id)
     return runs
 
 
-intercept(AsyncCallbackManager, "on_chat_model_start", _announce_calls)
-intercept(AsyncCallbackManager, "on_llm_start", _announce_calls)
+def _start_runs(start: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    return _assign_requests(start(*args, **kwargs))
 
 
-def _limit_field(request: ModelRequest[Any]) -> str | None:
-    """Returns the name under which the model accepts an output limit, if it is known."""
-    names = [name for name in _LIMIT_FIELDS if name in request.model_settings]
-    return next(
-        iter(names or [name for name in _LIMIT_FIELDS if hasattr(request.model, name)]), None
-    )
+async def _start_runs_async(start: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    return _assign_requests(await start(*args, **kwargs))
 
 
-def _with_limit(request: ModelRequest[Any], limit: int | None) -> ModelRequest[Any]:
-    """Returns a request that has the output limit, and that asks for the usage of a stream."""
-    model = request.model
-    # `ChatOpenAI` does not ask for it by default if it has a custom base URL.
-    if (
-        "stream_usage" in getattr(type(model), "model_fields", ())
-        and attribute(model, "stream_usage") is None
-    ):
-        request = request.override(model=model.model_copy(update={"stream_usage": True}))
-    if limit and (field := _limit_field(request)):
-        request = request.override(model_settings={**request.model_settings, field: limit})
-    return request
+for _name in "on_chat_model_start", "on_llm_start":
+    intercept(CallbackManager, _name, _start_runs)
+    intercept(AsyncCallbackManager, _name, _start_runs_async)
 
 
-def _contents(messages: Any) -> list[Any]:
-    """Returns the parts of messages that a model reads or writes, without their metadata."""
-    return [
-        {"content": message.content, "tool_calls": attribute(message, "tool_calls") or None}
-        for message in messages
-        if message is not None
-    ]
-
-
-def _record_chunk(meter: Meter, token: Any, chunk: Any) -> None:
-    meter.received(attribute(chunk, "text") or token)
-    for call in attribute(chunk, "message.tool_call_chunks") or ():
-        meter.received(call["args"])
-
-
-def _record_usage(meter: Meter, messages: Any) -> None:
+def _record_usage(step: Step, messages: Any) -> None:
     replies = [message for message in messages if isinstance(message, AIMessage)]
-    meter.received(_contents(replies), is_whole=True)
     # Each candidate of a response has the usage of the whole response.
     for reply in replies[:1]:
         usage, metadata = reply.usage_metadata, reply.response_metadata
@@ -308,16 +225,18 @@ def _record_usage(meter: Meter, messages: Any) -> None:
         reads = sum(count(details, key) for key in details if key.endswith("cache_read"))
         long_writes = count(details, "ephemeral_1h_input_tokens")
         writes = long_writes + count(details, "ephemeral_5m_input_tokens")
-        meter.done(
-            Usage(
-                count(usage, "input_tokens"),
-                count(usage, "output_tokens"),
-                cache_read_tokens=reads,
-                cache_write_tokens=max(writes, count(details, "cache_creation")),
-                details={"cache_write_1h_tokens": long_writes},
-                model=metadata.get("model_name"),
-                price_context={"service_tier": metadata.get("service_tier") or ""},
-            )
+        # LangChain marks a response from its cache in this way.
+        step.is_free |= attribute(usage, "total_cost") == 0
+        # The stream of a `ChatOpenAI` with a custom base URL has no usage.
+        limit = step.requests.lowered_limit if metadata.get("finish_reason") == "length" else 0
+        step.usage = Usage(
+            count(usage, "input_tokens"),
+            limit or count(usage, "output_tokens"),
+            cache_read_tokens=reads,
+            cache_write_tokens=max(writes, count(details, "cache_creation")),
+            details={"cache_write_1h_tokens": long_writes},
+            model=metadata.get("model_name"),
+            price_context={"service_tier": metadata.get("service_tier") or ""},
         )
 
 

@@ -45,7 +45,7 @@ from haltgate._adapters import authorizer as authorizer_module
 from haltgate._adapters.arguments import Arguments, opaque_defaults, schema_validator, tool_name
 from haltgate._adapters.authorizer import AnySession, Estimate, Origin
 from haltgate._adapters.interception import intercept
-from haltgate._adapters.metering import Meter, attribute, count
+from haltgate._adapters.model_step import Step, attribute, count
 from haltgate._models.usage import Usage
 from haltgate._transport.client_logic import Wait
 from haltgate.verdict import Denied, RunStopped
@@ -205,7 +205,7 @@ class _GuardedAgent(Agent[Any]):
 class _MeteredModel:
     """Meters the requests to a model, and passes everything else through.
 
-    The SDK's hooks cannot change a request, and see neither retries nor failures.
+    The SDK's hooks do not surround a request, and see neither retries nor failures.
     """
 
     def __init__(self, model: Model, agent: _GuardedAgent) -> None:
@@ -215,81 +215,37 @@ class _MeteredModel:
         return getattr(self._model, name)
 
     async def get_response(self, *args: Any, **kwargs: Any) -> Any:
-        request = _MODEL_SIGNATURE.bind(None, *args, **kwargs)
-        async with self._meter(request.arguments) as meter:
-
-            def send() -> Any:
-                kwargs["model_settings"] = _with_limit(kwargs["model_settings"], meter.limit)
-                return self._model.get_response(*args, **kwargs)
-
+        async with self._step() as step:
             try:
-                response = await meter.send(send, lambda response: _usage(response.usage))
+                response = await step.send(lambda: self._model.get_response(*args, **kwargs))
             except ModelBehaviorError as error:
                 # A response that reached its output limit is an error, but it is billed.
-                meter.done(_usage(attribute(error, "_terminal_usage")))
+                step.usage = _usage(attribute(error, "_terminal_usage"))
                 raise
-            meter.received(response.output)
-            meter.done(_usage(response.usage))
+            step.usage = _usage(response.usage)
             return response
 
-    async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        request = _MODEL_SIGNATURE.bind(None, *args, **kwargs)
-        async with self._meter(request.arguments) as meter:
-            settings = request.arguments["model_settings"]
-            # By default, the SDK asks only OpenAI's own server for the usage of a stream.
-            if settings.include_usage is None:
-                settings = dataclasses.replace(settings, include_usage=True)
+    async def stream_response(
+        self, system_instructions: Any, input: Any, model_settings: Any, *args: Any, **kwargs: Any
+    ) -> AsyncIterator[Any]:
+        # By default, the SDK asks only OpenAI's own server for the usage of a stream.
+        if model_settings.include_usage is None:
+            model_settings = dataclasses.replace(model_settings, include_usage=True)
+        args = system_instructions, input, model_settings, *args
+        async with (
+            self._step() as step,
+            aclosing(step.stream(self._model.stream_response(*args, **kwargs))) as events,
+        ):
+            async for event in events:
+                if response := attribute(event, "response"):
+                    step.usage = _usage(response.usage, response)
+                if step.is_truncated:
+                    # The runner would raise its own error for this event, and hide the stop.
+                    break
+                yield event
 
-            def send() -> AsyncIterator[Any]:
-                request.arguments["model_settings"] = _with_limit(settings, meter.limit)
-                return self._model.stream_response(*request.args[1:], **request.kwargs)
-
-            events = meter.stream(send(), lambda each: attribute(each, "delta"), resend=send)
-            async with aclosing(events) as stream:
-                async for event in stream:
-                    if response := attribute(event, "response"):
-                        meter.done(_usage(response.usage, response))
-                    if meter.is_truncated:
-                        # The runner would raise its own error for this event, and hide the stop.
-                        break
-                    yield event
-
-    def _meter(self, request: dict[str, Any]) -> Meter:
-        settings, schema = request["model_settings"], request["output_schema"]
-        tools = [
-            [attribute(tool, name) for name in _TOOL_FIELDS]
-            for tool in (*request["tools"], *request["handoffs"])
-        ]
-        output = schema.json_schema() if schema and not schema.is_plain_text() else None
-        extra = {**(settings.extra_args or {}), **(settings.extra_body or {})}
-        # The SDK rejects a request that has a limit in two places.
-        other_limit = next(filter(None, map(extra.get, _LIMIT_FIELDS)), None)
-        return Meter(
-            self._agent._haltgate,
-            attribute(self._model, "model"),
-            [request["system_instructions"], request["input"], tools, output],
-            limit=other_limit or settings.max_tokens,
-            can_limit=not other_limit,
-            thinking=extra.get("thinking"),
-            subagent=self._agent.name,
-            client=self._model,
-        )
-
-
-_MODEL_SIGNATURE = inspect.signature(Model.get_response)
-_LIMIT_FIELDS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
-# The attributes of a tool or a handoff that the model reads.
-_TOOL_FIELDS = (
-    "name",
-    "description",
-    "params_json_schema",
-    "tool_description",
-    "input_json_schema",
-)
-
-
-def _with_limit(settings: Any, limit: int | None) -> Any:
-    return dataclasses.replace(settings, max_tokens=limit) if limit else settings
+    def _step(self) -> Step:
+        return Step(self._agent._haltgate, attribute(self._model, "model"), agent=self._agent.name)
 
 
 def _usage(usage: object, response: object = None) -> Usage:

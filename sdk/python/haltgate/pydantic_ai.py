@@ -28,7 +28,7 @@ from haltgate._adapters.arguments import (
     tool_name,
 )
 from haltgate._adapters.authorizer import AnySession, Authorizer, Estimate, Execution, Origin
-from haltgate._adapters.metering import Meter, attribute, count
+from haltgate._adapters.model_step import Step, attribute, count
 from haltgate._models.usage import Usage
 from haltgate._transport.client_logic import Wait
 from haltgate.verdict import ApprovalPending, Denied
@@ -83,90 +83,31 @@ class HaltgateCapability(AbstractCapability[Any]):
 
 
 class _MeteredModel(WrapperModel):
-    """A model wrapper that sends a request only if Haltgate allows it, and reports its usage."""
+    """A model wrapper that makes each request a `Step`."""
 
     def __init__(self, wrapped: Model, authorizer: Authorizer, agent: str | None) -> None:
         super().__init__(wrapped)
         self._authorizer, self._agent = authorizer, agent
 
-    async def request(
-        self, messages: Any, model_settings: Any, model_request_parameters: Any
-    ) -> ModelResponse:
-        async with self._meter(messages, model_settings, model_request_parameters) as meter:
-            response: ModelResponse = await meter.send(
-                lambda: self.wrapped.request(
-                    messages, _with_limit(model_settings, meter.limit), model_request_parameters
-                ),
-                _usage,
-            )
-            meter.received(response.parts)
-            meter.done(_usage(response))
+    async def request(self, *args: Any, **kwargs: Any) -> ModelResponse:
+        async with self._step() as step:
+            response = await step.send(lambda: self.wrapped.request(*args, **kwargs))
+            step.usage = _usage(response)
             return response
 
     @asynccontextmanager
-    async def request_stream(
-        self,
-        messages: Any,
-        model_settings: Any,
-        model_request_parameters: Any,
-        run_context: Any = None,
-    ) -> AsyncIterator[StreamedResponse]:
-        meter = self._meter(messages, model_settings, model_request_parameters)
-        async with meter, AsyncExitStack() as stack:
-
-            async def send() -> StreamedResponse:
-                settings = _with_limit(model_settings, meter.limit)
-                request = self.wrapped.request_stream(
-                    messages, settings, model_request_parameters, run_context
-                )
-                return await stack.enter_async_context(request)
-
-            stream = await meter.send(send)
-            events = aiter(stream)
-            is_complete = False
-
-            async def metered_events() -> AsyncIterator[Any]:
-                nonlocal is_complete
-                async for event in meter.stream(events, lambda event: None):
-                    yield event
-                is_complete = True
-
-            stream._event_iterator = metered_events()
+    async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncIterator[StreamedResponse]:
+        async with self._step() as step, AsyncExitStack() as stack:
+            request = self.wrapped.request_stream(*args, **kwargs)
+            stream = await step.send(lambda: stack.enter_async_context(request))
+            stream._event_iterator = step.stream(aiter(stream))
             try:
                 yield stream
             finally:
-                response = stream.get()
-                meter.received(response.parts)
-                # The usage of an unfinished stream lacks most of its output.
-                if is_complete:
-                    meter.done(_usage(response))
+                step.usage = _usage(stream.get())
 
-    def _meter(self, messages: Any, model_settings: Any, parameters: Any) -> Meter:
-        settings = {**(self.wrapped.settings or {}), **(model_settings or {})}
-        parts = [
-            [attribute(part, name) for name in ("content", "tool_name", "args")]
-            for message in messages
-            for part in message.parts
-        ]
-        tools = [
-            [tool.name, tool.description, tool.parameters_json_schema]
-            for tool in (*parameters.function_tools, *parameters.output_tools)
-        ]
-        instructions = attribute(messages[-1], "instructions") if messages else None
-        return Meter(
-            self._authorizer,
-            self.wrapped.model_name,
-            [instructions, parts, tools, parameters.output_object],
-            limit=settings.get("max_tokens"),
-            thinking=settings.get("anthropic_thinking"),
-            provider=self.wrapped.system,
-            subagent=self._agent,
-            client=self.wrapped,
-        )
-
-
-def _with_limit(settings: Any, limit: int | None) -> Any:
-    return {**(settings or {}), "max_tokens": limit} if limit else settings
+    def _step(self) -> Step:
+        return Step(self._authorizer, self.wrapped.model_name, self.wrapped.system, self._agent)
 
 
 def _usage(response: ModelResponse) -> Usage:
