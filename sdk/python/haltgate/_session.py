@@ -31,14 +31,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from haltgate._abort import Aborts
 from haltgate._edits import apply_edit
-from haltgate._models.call import (
-    DEFAULT_OUTPUT_TOKENS,
-    HoldRenewer,
-    ModelCall,
-    OpenStreams,
-    _ExpectedRequest,
-)
-from haltgate._models.run_proxy import proxy_url
+from haltgate._models.call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall
 from haltgate._outcome import (
     CANCELED,
     build_outcome,
@@ -133,18 +126,6 @@ class BaseSession(Generic[CallType]):
         # Reports that restrict the session and may not be accepted yet, by session and call ID.
         self._restricting_reports: dict[tuple[str, str], Request] = {}
         self._renewer = HoldRenewer(transport)
-        self._expected_requests: dict[object, _ExpectedRequest] = {}
-        self._open_streams = OpenStreams()
-        self._halt_listeners.append(self._open_streams.cut)
-        self._exit_listeners.append(self._open_streams.cut)
-        # These outlive the session, because a late report corrects the charge of an expired hold.
-        self._background_requests = OpenStreams()
-        self._halt_listeners.append(self._background_requests.cut)
-        if (options.get("limits") or {}).get("budget_usd") and proxy_url():
-            log.warning(
-                "the budget of this session does not apply to the model requests that the enclosing "
-                "`haltgate run` counts; use its option --budget, or start the program without it"
-            )
 
     def __del__(self) -> None:
         self._watcher.stopped = True
@@ -277,9 +258,10 @@ class BaseSession(Generic[CallType]):
     def wrap(self, client: T, *, subagent: str | None = None, provider: str | None = None) -> T:
         """Returns a copy of a provider's client whose requests count against this session.
 
-        The copy makes a `model_call` for each request, and raises the same exceptions. It lowers
-        the request's output limit if the budget requires that, and a halt cuts its streams. A
-        request that can cost money but cannot be metered raises `Denied` (`not_metered`).
+        The copy sends its model requests through a proxy, and raises the exceptions of
+        `model_call`. On a cluster, this needs the `haltgate` executable or `HALTGATE_PROXY_URL`.
+        The proxy lowers an output limit if the budget requires that, and a halt cuts its streams.
+        A request that can cost money but cannot be metered raises `Denied` (`not_metered`).
 
         The original client is not changed. The copy shares its connections and never closes them.
 
@@ -325,6 +307,9 @@ class BaseSession(Generic[CallType]):
         calls have reserved the money, it waits for them for up to a minute. Inside the block, send
         the request with `call.max_output_tokens` as its output limit, and pass the usage to
         `call.done`. Leaving the block reports the usage. In async code, use `async with`.
+
+        The block's first request for `model`, and any request that the proxy cannot meter, go
+        directly to the provider. Only the usage that you pass to `call.done` counts for them.
 
         Args:
             model: The name of the model.
@@ -586,13 +571,10 @@ class BaseSession(Generic[CallType]):
 
     def _request(self, call: CallRequest, wait: float) -> Steps[Verdict]:
         """Opens the session if necessary, and returns the verdict for a call."""
-        yield from self._open()
-        yield from self._deliver_restricting_reports()
+        yield from self._prepare_request()
         # A call counts as evidence only once it has been reported.
         for cited in call.evidence_sessions:
             yield from self._wait_for_reports(cited or self.id)
-        if self._reports_first:
-            yield from self._wait_for_reports(self.id)
         # Remember the current watcher. If another thread reopens the session during the request,
         # the code below must stop this watcher and not the new one.
         watcher = self._watcher
@@ -611,6 +593,26 @@ class BaseSession(Generic[CallType]):
         verdict = yield from self._decide(call, wait)
         self._reports_first |= verdict.await_report
         return verdict
+
+    def _enclosing_ids(self) -> list[str]:
+        """Returns the other sessions whose budgets also pay for this session's calls."""
+        return []
+
+    def _prepare_request(self) -> Steps[None]:
+        """Opens the session, and delivers the reports on which its next verdict depends."""
+        yield from self._open()
+        yield from self._deliver_restricting_reports()
+        if self._reports_first:
+            yield from self._wait_for_reports(self.id)
+
+    def _explain_pending(self, verdict: Verdict, tool: str, wait: float) -> Verdict:
+        """Tells the user how a pending call can be approved, if the application does not."""
+        return verdict
+
+    def _await_decision(self, pending: Verdict, wait: float) -> Steps[bool]:
+        """Waits for an approver, and returns whether to ask for a verdict again."""
+        assert pending.approval
+        return self._transport._cluster._wait_for_approval(pending.approval.id, monotonic() + wait)
 
     def _deliver_restricting_reports(self) -> Steps[None]:
         """Sends the reports with labels or an unknown outcome before another call is evaluated.

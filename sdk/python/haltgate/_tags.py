@@ -1,14 +1,10 @@
-"""The tags of sessions and of model requests. See docs/how-to/report-usage.md."""
+"""The tags of sessions. See docs/how-to/report-usage.md."""
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Mapping
 
-from haltgate._models.json_values import text
-
-TAGS_HEADER = "x-haltgate-tags"
 _MAX_TAGS = 16
 _NAME = re.compile(r"(?!\.)[A-Za-z0-9._-]{1,32}")
 _VALUE = re.compile(r"(?:(?![/,=*])[!-~]){1,128}")
@@ -35,18 +31,3 @@ def session_tags(tags: object, inherited: Mapping[str, str] | None = None) -> di
                 "than / , = and *"
             )
     return combined
-
-
-def end_user_tags(body: object) -> dict[str, str]:
-    """Returns the tag for the end user that a model request names, as the proxy does."""
-    id = text(body, "safety_identifier") or text(body, "user") or text(body, "metadata", "user_id")
-    if id and not _VALUE.fullmatch(id):
-        id = "sha256:" + hashlib.sha256(id.encode(errors="surrogatepass")).hexdigest()[:32]
-    return {"end_user": id} if id else {}
-
-
-def tags_header(existing: str, tags: Mapping[str, str]) -> str:
-    """Adds a session's tags to the value of `TAGS_HEADER`, and replaces those of the same name."""
-    pairs = filter(None, existing.split(","))
-    kept = [pair for pair in pairs if pair.partition("=")[0].strip() not in tags]
-    return ",".join([*kept, *map("=".join, tags.items())])

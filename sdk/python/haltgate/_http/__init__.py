@@ -1,1 +1,1 @@
-"""The HTTP layer, which meters the model requests that pass through the common HTTP libraries."""
+"""The HTTP layer, which redirects the model requests of the common HTTP libraries to a proxy."""

@@ -1,325 +1,186 @@
-"""Meters the requests of `httpx` and of its successor `httpx2`.
+"""Redirects the requests of `httpx` and of its successor `httpx2`, inside their connection pools.
 
-The providers' SDKs check the types of what they are given. This package depends on neither library,
-so the classes here are combined at run time with those of the library that a client uses.
+Mocks replace a transport or the public methods of a pool. The redirect is below both: it takes the
+place of the connection for a queued request. The connections to the proxy are in the client's own
+pool, so they have its limits and are closed with it.
 """
 
 from __future__ import annotations
 
-import functools
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
-from datetime import timedelta
-from time import monotonic
-from typing import Any, cast
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
 
-from haltgate._http import exchange
-from haltgate._http.exchange import (
-    FIELD_MASK,
-    AsyncStream,
-    Metering,
-    Stream,
-    SyncStream,
-    without_length,
-)
-from haltgate._models.run_proxy import https_proxy
+from haltgate._adapters.interception import assigned
+from haltgate._http.exchange import DROPPED_HEADERS, Exchange, complete, resolved, with_credentials
+from haltgate._http.target import Target, find, model_host, origin, seen_urls
+from haltgate._models.call import stopped_error, warn_once
+from haltgate._models.proxy import SDK_HEADER
+from haltgate._transport.requests import not_metered
 from haltgate.verdict import Denied
 
-
-class WrappedDenial(BaseException):
-    """Carries a denial through an SDK that would retry it or report it as a connection error."""
-
-    def __init__(self, denial: Denied) -> None:
-        self.denial = denial
+_is_in_retry_loop = ContextVar("haltgate_is_in_retry_loop", default=False)
 
 
-@contextmanager
-def wrapping_denials(is_needed: bool) -> Iterator[None]:
-    try:
-        yield
-    except Denied as denial:
-        if is_needed:
-            raise WrappedDenial(denial) from None
-        raise
+def queue_request(original: Callable[..., Any], slot: Any, request: Any) -> None:
+    """Replaces the constructor of httpcore's `PoolRequest`."""
+    original(slot, request)
+    is_upgrade = any(name.lower() == b"upgrade" for name, _ in request.headers)
+    if request.url.scheme and (
+        target := find(request.method.decode(), _text(request.url), is_upgrade)
+    ):
+        if is_upgrade:
+            raise not_metered("a WebSocket connection")
+        # The pool calls the constructor, but does not pass itself.
+        slot.connection = _Exchange(target, sys._getframe(2).f_locals["self"], slot)
 
 
-@contextmanager
-def unwrapping_denials() -> Iterator[None]:
-    """Raises the denial inside a `WrappedDenial` from the block."""
-    try:
-        yield
-    except WrappedDenial as wrapped:
-        raise wrapped.denial from wrapped.denial.__cause__
+def create_connection(original: Callable[..., Any], pool: Any, origin: Any) -> Any:
+    """Replaces the method of a pool, so that the client's settings do not apply to the proxy."""
+    if not (proxy := vars(pool).get("_haltgate_proxies", {}).get(str(origin))):
+        return original(pool, origin)
+    core = sys.modules[type(origin).__module__.partition(".")[0]]
+    prefix = "Async" if hasattr(pool, "aclose") else ""
+    options = {"ssl_context": proxy.tls, "keepalive_expiry": pool._keepalive_expiry}
+    if via := proxy.http_proxy:
+        auth = tuple(via.credentials.split(":", 1)) if via.credentials else None
+        options |= {"proxy_url": repr(via), "proxy_auth": auth}
+    kind = getattr(core, prefix + ("HTTPProxy" if via else "ConnectionPool"))
+    return kind(**options).create_connection(origin)
 
 
-def send(
-    metering: Metering, original: Callable[..., Any], client: Any, request: Any, **options: Any
-) -> Any:
-    """Replaces `Client.send`, which is `original`."""
-    response = exchange.send(_Request(original, client, request, options), metering)
-    if not options.get("stream"):
-        response.read()
-    return response
+class _Exchange(Exchange):
+    def __init__(self, target: Target, pool: Any, slot: Any) -> None:
+        super().__init__(target, is_async=hasattr(pool, "aclose"))
+        self._pool, self._slot, self._request = pool, slot, slot.request
+        self._core = sys.modules[type(slot).__module__.partition(".")[0]]
+        self.connect_errors = self._core.ConnectError, self._core.ProxyError
 
+    def handle_request(self, request: Any) -> Any:
+        request.stream = self._core._models.ByteStream(body := b"".join(request.stream))
+        return complete(self.run(body))
 
-async def send_async(
-    metering: Metering, original: Callable[..., Any], client: Any, request: Any, **options: Any
-) -> Any:
-    """Replaces `AsyncClient.send`, which is `original`."""
-    response = await exchange.send_async(
-        _AsyncRequest(original, client, request, options), metering
-    )
-    if not options.get("stream"):
-        await response.aread()
-    return response
+    async def handle_async_request(self, request: Any) -> Any:
+        body = b"".join([chunk async for chunk in request.stream])
+        request.stream = self._core._models.ByteStream(body)
+        return await self.run(body)
 
-
-def send_hop(metering: Metering, original: Callable[..., Any], client: Any, request: Any) -> Any:
-    """Replaces `_send_single_request`, because any URL can redirect a request to a provider."""
-    if exchange._sending.get():
-        return original(client, request)
-    metered = send if _base_class(client).__name__ == "Client" else send_async
-    return metered(metering, lambda *args, stream: original(*args), client, request, stream=True)
-
-
-def metered_client(inner: Any, metering: Metering, wraps_denials: bool) -> Any:
-    """Returns a client that meters its requests, and sends them through `inner`.
-
-    If `wraps_denials` is set, it raises `WrappedDenial` instead of `Denied`.
-    """
-    inner = inner._inner if isinstance(inner, _Client) else inner
-    base = _base_class(inner)
-    mixin = _SyncClient if base.__name__ == "Client" else _AsyncClient
-    return _combine(mixin, base)(inner, metering, wraps_denials)
-
-
-def _base_class(client: object) -> type:
-    for base in type(client).__mro__:
-        library = base.__module__.partition(".")[0]
-        if library in ("httpx", "httpx2") and base.__name__ in ("Client", "AsyncClient"):
-            return base
-    raise TypeError(f"cannot meter a client that sends its requests with {type(client).__name__}")
-
-
-@functools.cache
-def _combine(mixin: type, base: type) -> Any:
-    return type(f"Metered{base.__name__}", (mixin, base), {})
-
-
-class _Client:
-    """A client whose settings and connections are those of `_inner`."""
-
-    def __init__(self, inner: Any, metering: Metering, wraps_denials: bool) -> None:
-        self._inner, self._metering, self._wraps_denials = inner, metering, wraps_denials
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_inner"), name)
-
-    def build_request(self, *args: Any, **kwargs: Any) -> Any:
-        return self._inner.build_request(*args, **kwargs)
-
-    def _send_inner(self, inner: Any, request: Any, **options: Any) -> Any:
-        return inner.send(request, **options)
-
-
-class _SyncClient(_Client):
-    def send(self, request: Any, **options: Any) -> Any:
-        with wrapping_denials(self._wraps_denials):
-            return send(self._metering, self._send_inner, self._inner, request, **options)
-
-    def close(self) -> None:
-        """Leaves the connections open, because they belong to the original client."""
-
-
-class _AsyncClient(_Client):
-    async def send(self, request: Any, **options: Any) -> Any:
-        with wrapping_denials(self._wraps_denials):
-            return await send_async(
-                self._metering, self._send_inner, self._inner, request, **options
-            )
-
-    async def aclose(self) -> None:
-        """Leaves the connections open, because they belong to the original client."""
-
-
-class _Request:
-    can_sign = False
-
-    def __init__(
-        self, original: Callable[..., Any], client: Any, request: Any, options: dict[str, Any]
-    ) -> None:
-        self._send = functools.partial(original, client, **options)
-        self._client, self._request, self._is_streamed = (
-            client,
-            request,
-            bool(options.get("stream")),
-        )
-        self.method, self.url, self.headers = request.method, str(request.url), request.headers
-
-    def proxy(self) -> str | None:
-        transport = self._client._transport_for_url(self._request.url)
-        if not hasattr(transport, "_pool"):
-            return https_proxy()
-        url = getattr(transport._pool, "_proxy_url", None)
-        return url and f"http://{url.host.decode()}:{url.port}"
-
-    def read(self) -> Any:
-        return self._request.read()
+    def settings(self) -> tuple[str, Any]:
+        pool, proxy = self._pool, getattr(self._pool, "_proxy", None)
+        if pool._uds:
+            raise not_metered("a request through a Unix socket")
+        url = proxy.url if proxy else getattr(pool, "_proxy_url", None)
+        pairs = proxy.headers if proxy else getattr(pool, "_proxy_headers", ())
+        authorization = {name.lower(): value for name, value in pairs}.get(b"proxy-authorization")
+        http_proxy = with_credentials(bytes(url).decode(), authorization) if url else ""
+        return http_proxy, pool._ssl_context
 
     def forward(self) -> Any:
-        return self._send(self._request)
+        return self._send_from_pool(self._request)
 
-    def send(self, body: bytes) -> Any:
-        start = monotonic()
-        response = self._send(self._with_body(body), stream=True)
-        return _Response(self._httpx, response, start, self._is_streamed)
+    async def send(self, url: str, header: str) -> Any:
+        own = self._request
+        headers = [pair for pair in own.headers if pair[0].lower() not in DROPPED_HEADERS]
+        headers += [("host", self.proxy.address.netloc), (SDK_HEADER, header)]
+        request = self._core.Request(own.method, url, headers=headers, content=own.stream)
+        request.extensions = {**own.extensions, "sni_hostname": None}
+        vars(self._pool).setdefault("_haltgate_proxies", {})[str(request.url.origin)] = self.proxy
+        response = await self._send_from_pool(request)
+        response.stream = _Body(self, response.stream)
+        return response, {n.decode().lower(): v.decode("latin-1") for n, v in response.headers}
 
-    @property
-    def _httpx(self) -> Any:
-        return sys.modules[_base_class(self._client).__module__.partition(".")[0]]
+    async def read(self, response: Any) -> Any:
+        try:
+            return await response.aread() if self.is_async else response.read()
+        finally:
+            await resolved(response.aclose() if self.is_async else response.close())
 
-    def _with_body(self, body: bytes) -> Any:
-        headers = without_length(self._request.headers.copy(), "transfer-encoding", FIELD_MASK)
-        copy = self._httpx.Request(self.method, self._request.url, headers=headers, content=body)
-        # An SDK can still change the timeouts in this dictionary after the response has started.
-        copy.extensions = self._request.extensions
-        return copy
+    def connection_error(self, message: str) -> Any:
+        return self._core.ConnectError(message)
 
-
-class _AsyncRequest(_Request):
-    _trace: _Trace | None = None
-
-    def read(self) -> Any:
-        return self._request.aread()
-
-    def track_progress(self, on_timeout: Callable[[Exception], None]) -> Callable[[], bool]:
-        transport = self._client._transport_for_url(self._request.url)
-        if type(transport) is not self._httpx.AsyncHTTPTransport:
-            return lambda: False
-        error = self._httpx.ReadTimeout("", request=self._request)
-        self._trace = trace = _Trace(self._request.extensions, lambda: on_timeout(error))
-        return lambda: not trace.is_sent
-
-    async def send(self, body: bytes) -> Any:
-        start, request = monotonic(), self._with_body(body)
-        if self._trace:
-            request.extensions = self._trace.extensions
-        response = await self._send(request, stream=True)
-        request.extensions = self._request.extensions
-        incoming = _AsyncResponse(self._httpx, response, start, self._is_streamed)
-        # The caller reads a stream of events later, when only httpcore can enforce the timeout.
-        incoming.trace = self._trace if "json" in incoming.content_type else None
-        return incoming
-
-
-class _Trace:
-    """Follows httpcore's events, and takes over its read timeout."""
-
-    def __init__(self, extensions: dict[str, Any], time_out: Callable[[], None]) -> None:
-        self._own_trace, self._time_out = extensions.get("trace"), time_out
-        self._timeouts = dict(extensions.get("timeout", {}))
-        self._seconds = self._timeouts.get("read")
-        self._timer: Any = None
-        self.extensions = {**extensions, "timeout": self._timeouts, "trace": self._on_event}
-        self.is_sent = self._is_body_timed = False
-
-    async def timed(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        self._is_body_timed = True
-        async for chunk in chunks:
-            self._reset_timer(bool(self._timer))
-            yield chunk
-
-    def _reset_timer(self, is_waiting: bool) -> None:
-        import asyncio
-
-        if self._timer:
-            self._timer.cancel()
-            self._timer, self._timeouts["read"] = None, self._seconds
-        if is_waiting and self._seconds is not None:
-            self._timer = asyncio.get_running_loop().call_later(self._seconds, self._time_out)
-            self._timeouts["read"] = None
-
-    async def _on_event(self, name: str, info: dict[str, Any]) -> None:
-        is_head = name.endswith("_headers.started") and info["request"].method != b"CONNECT"
-        is_body = name.endswith("_body.started") and self._is_body_timed
-        self.is_sent |= is_head
-        self._is_body_timed &= not is_head
-        # HTTP/2 can receive settings in the middle of a wait.
-        if "receive_response" in name:
-            self._reset_timer(is_head or is_body)
-        if self._own_trace:
-            await self._own_trace(name, info)
-
-
-class _Response:
-    def __init__(self, httpx: Any, response: Any, start: float, is_streamed: bool) -> None:
-        # A caller that streams can use `iter_raw`, which needs a response that is still unread.
-        self._is_streamed = is_streamed
-        self._httpx, self.original, self._start = httpx, response, start
-        self.status = response.status_code
-        self.content_type = response.headers.get("content-type", "")
-
-    def chunks(self) -> Any:
-        return self.original.iter_bytes()
-
-    def close(self) -> Any:
-        return self.original.close()
-
-    def socket(self) -> Any:
-        # An HTTP/2 connection also carries other requests, and a closed response has given its
-        # connection back to the pool.
-        if not self.original.is_closed and self.original.http_version == "HTTP/1.1":
-            return self.original.extensions["network_stream"].get_extra_info("socket")
-
-    def with_body(self, body: bytes | Stream) -> Any:
-        original = self.original
-        if isinstance(body, bytes) and not self._is_streamed:
-            original._content = body
-            return original
-        response = self._httpx.Response(
-            original.status_code,
-            headers=without_length(original.headers.copy()),
-            stream=self._httpx.ByteStream(body) if isinstance(body, bytes) else self._stream(body),
-            request=original.request,
-            extensions=original.extensions,
-            history=original.history,
-        )
-        response.elapsed = timedelta(seconds=monotonic() - self._start)
-        return response
-
-    def _stream(self, events: Stream) -> Any:
-        return _combine(_Body, self._httpx.SyncByteStream)(events, self)
-
-
-class _AsyncResponse(_Response):
-    trace: _Trace | None = None
-
-    def chunks(self) -> Any:
-        chunks = self.original.aiter_bytes()
-        return self.trace.timed(chunks) if self.trace else chunks
-
-    def close(self) -> Any:
-        return self.original.aclose()
-
-    def _stream(self, events: Stream) -> Any:
-        return _combine(_Body, self._httpx.AsyncByteStream)(events, self)
+    async def _send_from_pool(self, request: Any) -> Any:
+        """Does the work of the pool's `handle_request`, which a recorder may have replaced."""
+        pool, slot = self._pool, self._slot
+        while True:
+            with pool._optional_thread_lock:
+                slot.request = request
+                slot.clear_connection()
+                closing = pool._assign_requests_to_connections()
+            await resolved(pool._close_connections(closing))
+            timeout = request.extensions.get("timeout", {}).get("pool")
+            connection = await resolved(slot.wait_for_connection(timeout))
+            with suppress(self._core.ConnectionNotAvailable):
+                if self.is_async:
+                    return await connection.handle_async_request(request)
+                return connection.handle_request(request)
 
 
 class _Body:
-    def __init__(self, events: Stream, response: _Response) -> None:
-        self._events, self._response = events, response
+    def __init__(self, exchange: Exchange, stream: Any) -> None:
+        self._exchange, self._stream = exchange, stream
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
 
     def __iter__(self) -> Iterator[bytes]:
-        return cast(SyncStream, self._events).__iter__()
+        return self._exchange.watch(self._stream)
 
     def __aiter__(self) -> AsyncIterator[bytes]:
-        return cast(AsyncStream, self._events).__aiter__()
+        return self._exchange.watch_async(self._stream)
 
-    def close(self) -> None:
-        self._events.abandon()
-        self._response.close()
 
-    async def aclose(self) -> None:
-        self._events.abandon()
-        await self._response.close()
+def _text(url: Any) -> str:
+    start = origin(url.scheme in (b"https", b"wss"), url.host.decode(), url.port)
+    return f"{start}{url.target.decode()}"
+
+
+class _WrappedDenial(BaseException):
+    """Carries a denial through an SDK that would retry it or report it as a connection error."""
+
+
+@contextmanager
+def in_provider_sdk(client: Any, *_: Any, **__: Any) -> Iterator[None]:
+    """Surrounds the retry loop of a provider's SDK."""
+    try:
+        with assigned(model_host, client.base_url.host), assigned(_is_in_retry_loop, True):
+            yield
+    except _WrappedDenial as wrapped:
+        raise wrapped.args[0] from wrapped.args[0].__cause__
+
+
+@contextmanager
+def sending(client: Any, request: Any, **_: Any) -> Iterator[None]:
+    """Surrounds `Client.send`, and notices a model request that bypasses the redirect."""
+    seen: list[str] = []
+    try:
+        pool = getattr(client._transport_for_url(request.url), "_pool", None)
+        if not hasattr(pool, "_assign_requests_to_connections"):
+            is_old = type(pool).__module__.startswith("httpcore")
+            if _unless_halted(request) and is_old:
+                raise not_metered("a request with this version of httpcore")
+        with assigned(seen_urls, seen):
+            yield
+        if not seen and (target := _unless_halted(request)):
+            if target.step:
+                target.step.is_mocked = True
+            warn_once(
+                f"a model request to {request.url.host} was NOT metered, because a mock or a custom "
+                "transport answered it; if it reached the provider, use the default transport or "
+                "session.model_call"
+            )
+    except Denied as denial:
+        if _is_in_retry_loop.get():
+            raise _WrappedDenial(denial) from None
+        raise
+
+
+def _unless_halted(request: Any) -> Target | None:
+    """Returns the target of a request that should be metered, or raises `RunStopped`."""
+    target, body = find(request.method, str(request.url)), getattr(request, "_content", b"")
+    if not target or target.route.is_free or target.is_other_service(body):
+        return None
+    if reason := target.session.halted:
+        raise stopped_error(reason)
+    return None if target.is_for_call(body) else target

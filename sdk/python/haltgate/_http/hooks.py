@@ -1,41 +1,33 @@
-"""Meters the model requests of the whole process after `init`, and otherwise those of adapters.
+"""Installs the redirect, which applies after `init`, in an adapter and in a wrapped client.
 
 This module wraps the method through which each HTTP library sends its requests. It never imports a
 library, because that is slow. An import hook wraps the methods of one that is imported later.
 
-Metering in the HTTP libraries covers every framework. Some providers' SDKs are wrapped too, but
+A redirect in the HTTP libraries covers every framework. Some providers' SDKs are wrapped too, but
 only so that they do not retry and hide a denial.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Mapping
 from functools import cache, partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec
+from inspect import iscoroutinefunction
 from types import ModuleType
 from typing import Any
 
-from haltgate import _context
-from haltgate._adapters.interception import assigned, intercept, is_intercepted
-from haltgate._http import for_httpx, for_lm15, for_urllib, unmetered
-from haltgate._http.exchange import Metering
-from haltgate._models.call import announced_call, enclosing_call, proxied_session
-from haltgate._models.providers import Provider, provider_with_id
-
-# The provider ID at each URL that the application has named, or `None` while metering is off.
-_named: dict[str, str | None] | None = None
-# The host of the provider's client whose retry loop this context is in.
-_sdk_host: ContextVar[str | None] = ContextVar("haltgate_sdk_host", default=None)
+from haltgate._adapters.interception import intercept, is_intercepted
+from haltgate._http import for_http_client, for_httpx, for_lm15, target, unmetered
+from haltgate._models import tls
+from haltgate._models.providers import provider_with_id
+from haltgate._transport.requests import not_metered
 
 
 def enable(providers: Mapping[str, str | None]) -> None:
-    global _named
     _install()
-    _named = {url.rstrip("/"): id for url, id in providers.items()}
+    target.named_providers = {url.rstrip("/"): id for url, id in providers.items()}
 
 
 def _install() -> None:
@@ -51,13 +43,12 @@ install_once = cache(_install)
 
 
 def disable() -> None:
-    global _named
-    _named = None
+    target.named_providers = None
 
 
 def named_providers() -> dict[str, str | None] | None:
     """Returns the argument of `enable`, or `None` if metering is off."""
-    return _named
+    return target.named_providers
 
 
 def check_providers(providers: object) -> None:
@@ -76,13 +67,8 @@ def check_providers(providers: object) -> None:
 def has_clients() -> bool:
     """Returns whether the program has imported a library whose requests are metered."""
     # Many programs import the standard library's clients without using them.
-    names = _PATCHES.keys() - {"urllib.request", "http.client"}
-    return _named is not None and any(name in sys.modules for name in names)
-
-
-def covers(session: object) -> bool:
-    """Returns whether the requests of this context count against `session`."""
-    return _named is not None and _context.current() is session
+    names = _PATCHES.keys() - {"ssl", "http.client"}
+    return target.named_providers is not None and any(name in sys.modules for name in names)
 
 
 def _intercept(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
@@ -91,99 +77,92 @@ def _intercept(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
         intercept(cls, name, wrapper)
 
 
-def _patch_httpx(module: ModuleType) -> None:
-    _intercept(module.Client, "send", _send_httpx)
-    _intercept(module.AsyncClient, "send", _send_httpx_async)
-    _intercept(module.Client, "_send_single_request", _send_hop)
-    _intercept(module.AsyncClient, "_send_single_request", _send_hop_async)
+def _methods(wrapper: Callable[..., Any], *paths: str) -> Callable[[ModuleType], None]:
+    """Returns a patch for methods such as `Client.send`. An old version can lack the class."""
 
-
-def _send_hop(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    return _metered(for_httpx.send_hop, original, *args, **kwargs)
-
-
-async def _send_hop_async(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    return await _metered(for_httpx.send_hop, original, *args, **kwargs)
-
-
-def _send_httpx(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with for_httpx.wrapping_denials(bool(_sdk_host.get())):
-        return _metered(for_httpx.send, original, *args, **kwargs)
-
-
-async def _send_httpx_async(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with for_httpx.wrapping_denials(bool(_sdk_host.get())):
-        return await _metered(for_httpx.send_async, original, *args, **kwargs)
-
-
-def _patch_requests(module: ModuleType) -> None:
-    def send(
-        original: Callable[..., Any], adapter: Any, request: Any, *args: Any, **kw: Any
-    ) -> Any:
-        kw |= zip(("stream", "timeout", "verify", "cert", "proxies"), args, strict=False)
-        return _metered(for_urllib.send_requests, original, adapter, request, **kw)
-
-    _intercept(module.HTTPAdapter, "send", send)
-
-
-def _patch_botocore(module: ModuleType) -> None:
-    _intercept(module.Endpoint, "create_request", for_urllib.create_botocore_request)
-    _intercept(module.Endpoint, "_send", partial(_metered, for_urllib.send_botocore))
-
-
-def _patch_aiohttp(module: ModuleType) -> None:
-    def request(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        from haltgate._http import for_aiohttp
-
-        return _metered(for_aiohttp.request, original, *args, **kwargs)
-
-    _intercept(module.ClientSession, "_request", request)
-
-
-def _patch_lm15(module: ModuleType) -> None:
-    _intercept(module.StdlibTransport, "stream", partial(_metered, for_lm15.send))
-    _intercept(module.StdlibAsyncTransport, "_do_stream", partial(_metered, for_lm15.send_async))
-    source: Any = sys.modules[module.StdlibAsyncTransport.__module__]
-    if hasattr(source, "wait_for") and not isinstance(source.wait_for, partial):
-        source.wait_for = partial(for_lm15.wait_for, source.wait_for, source.ReadTimeout)
-
-
-def _patch_method(cls: str, name: str, send: Callable[..., Any]) -> Callable[[ModuleType], None]:
     def patch(module: ModuleType) -> None:
-        # Versions of `websockets` before 11 lack the class.
-        if hasattr(module, cls):
-            _intercept(getattr(module, cls), name, partial(_metered, send))
+        for cls, name in (path.split(".") for path in paths):
+            if hasattr(module, cls):
+                _intercept(getattr(module, cls), name, wrapper)
 
     return patch
 
 
-def _patch_sdk(module: ModuleType) -> None:
-    """Makes a provider's SDK raise a denial, instead of retrying and hiding it."""
+def _within(context: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a wrapper that runs a method inside `context`, which gets the same arguments."""
 
-    def request(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with _in_sdk(args[0]):
-            return original(*args, **kwargs)
-
-    async def request_async(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with _in_sdk(args[0]):
+    async def call_async(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with context(*args, **kwargs):
             return await original(*args, **kwargs)
 
-    _intercept(module.SyncAPIClient, "request", request)
-    _intercept(module.AsyncAPIClient, "request", request_async)
+    def call(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if iscoroutinefunction(original):
+            return call_async(original, *args, **kwargs)
+        with context(*args, **kwargs):
+            return original(*args, **kwargs)
+
+    return call
 
 
-@contextmanager
-def _in_sdk(client: Any) -> Iterator[None]:
-    with assigned(_sdk_host, client.base_url.host), for_httpx.unwrapping_denials():
-        yield
+def _patch_httpcore(module: Any) -> None:
+    for prefix, package in ("", module._sync), ("Async", module._async):
+        _methods(for_httpx.queue_request, f"{prefix}PoolRequest.__init__")(package.connection_pool)
+        for name in "ConnectionPool", "HTTPProxy":
+            if hasattr(cls := getattr(module, prefix + name, object), "create_connection"):
+                _intercept(cls, "create_connection", for_httpx.create_connection)
 
 
+def _patch_http_client(module: ModuleType) -> None:
+    # While a recorder such as vcrpy is active, the module has another class under this name.
+    for cls in object.__subclasses__():
+        if cls.__name__ == "HTTPConnection" and cls.__module__ == module.__name__:
+            _intercept(cls, "putrequest", for_http_client.put_request)
+
+
+def _patch_aiohttp(module: Any) -> None:
+    cls, build = module.ClientSession, getattr(module, "build_client_middlewares", None)
+    # aiohttp calls `build` only if there is a middleware.
+    neutral = (lambda request, handler: handler(request),)
+
+    def build_with_redirect(handler: Any, middlewares: Any) -> Any:
+        from haltgate._http import for_aiohttp
+
+        return build and build(partial(for_aiohttp.send, handler), middlewares)
+
+    def request(original: Any, session: Any, method: str, str_or_url: Any, **options: Any) -> Any:
+        if options.get("middlewares") is not None:
+            options["middlewares"] = options["middlewares"] or neutral
+        if not build and target.find(method.upper(), str(session._build_url(str_or_url))):
+            raise not_metered("a request with a version of aiohttp before 3.12")
+        return original(session, method, str_or_url, **options)
+
+    _intercept(cls, "_request", request)
+    if build and build.__module__ != __name__:
+        module.build_client_middlewares = build_with_redirect
+        cls._middlewares = property(
+            lambda session: vars(session)["_middlewares"] or neutral,
+            lambda session, value: vars(session).update(_middlewares=value),
+        )
+
+
+_patch_httpx = _methods(_within(for_httpx.sending), "Client.send", "AsyncClient.send")
+_patch_lm15 = _methods(for_lm15.send, "StdlibTransport.stream", "StdlibAsyncTransport._do_stream")
+_patch_sdk = _methods(
+    _within(for_httpx.in_provider_sdk), "SyncAPIClient.request", "AsyncAPIClient.request"
+)
 # Patching a module again has no further effect.
 _PATCHES: dict[str, Callable[[ModuleType], None]] = {
+    "ssl": tls.record_settings,
+    "httpcore": _patch_httpcore,
+    "httpcore2": _patch_httpcore,
     "httpx._client": _patch_httpx,
     "httpx2._client": _patch_httpx,
-    "requests.adapters": _patch_requests,
-    "botocore.endpoint": _patch_botocore,
+    "http.client": _patch_http_client,
+    "urllib3.connection": _methods(for_http_client.connect, "HTTPSConnection.connect"),
+    "urllib3.connectionpool": _methods(
+        _within(for_http_client.opening), "HTTPConnectionPool.urlopen"
+    ),
+    "botocore.endpoint": _methods(_within(for_http_client.in_botocore), "Endpoint._send"),
     "aiohttp.client": _patch_aiohttp,
     "lm15.transports": _patch_lm15,
     "dspy._vendor.lm15.transports": _patch_lm15,
@@ -192,45 +171,11 @@ _PATCHES: dict[str, Callable[[ModuleType], None]] = {
     "groq._base_client": _patch_sdk,
     "cerebras.cloud.sdk._base_client": _patch_sdk,
     "together._base_client": _patch_sdk,
-    "urllib.request": _patch_method("AbstractHTTPHandler", "do_open", for_urllib.send_urllib),
-    "http.client": _patch_method("HTTPConnection", "putrequest", unmetered.put_request),
-    "websockets.client": _patch_method("ClientProtocol", "__init__", unmetered.open_websocket),
-    "websocket._core": _patch_method("WebSocket", "connect", unmetered.open_websocket_client),
-    "grpc._channel": _patch_method("Channel", "__init__", unmetered.open_channel),
-    "grpc.aio._channel": _patch_method("Channel", "__init__", unmetered.open_channel),
+    "websockets.client": _methods(unmetered.open_websocket, "ClientProtocol.__init__"),
+    "websocket._core": _methods(unmetered.open_websocket_client, "WebSocket.connect"),
+    "grpc._channel": _methods(unmetered.open_channel, "Channel.__init__"),
+    "grpc.aio._channel": _methods(unmetered.open_channel, "Channel.__init__"),
 }
-
-
-def _metered(
-    send: Callable[..., Any], original: Callable[..., Any], /, *args: Any, **kwargs: Any
-) -> Any:
-    """Calls a library's replacement for `original`, unless metering is off."""
-    named, adapter, announced = _named, enclosing_call.get(), announced_call()
-    if named is None and not (adapter or proxied_session.get()):
-        return original(*args, **kwargs)
-    providers: dict[str, Provider | None] = {
-        url: provider_with_id(id) if id else None for url, id in (named or {}).items()
-    }
-    outer = adapter or announced
-    # Without `init`, the adapter counts what this layer cannot.
-    counts_anything = named is None or bool(announced and announced._is_counting)
-    metering = Metering(
-        # An adapter can have its own session.
-        outer._session if outer else proxied_session.get() or _CurrentSession(),
-        outer._fields.get("subagent") if outer else None,
-        providers=providers,
-        model_host=_sdk_host.get() if send in (for_httpx.send, for_httpx.send_async) else None,
-        counts_unknown_paths=counts_anything or bool(adapter and adapter._is_counting),
-        counts_unknown_options=counts_anything,
-    )
-    return send(metering, original, *args, **kwargs)
-
-
-class _CurrentSession:
-    """Forwards to the current session, which only a model request needs."""
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(_context.current(), name)
 
 
 class _ImportHook:

@@ -1,4 +1,4 @@
-"""The `haltgate` executable: the private node of local mode, and the commands that the SDK runs.
+"""The `haltgate` executable: the private node, private proxies and the commands that the SDK runs.
 
 A private node is the ordinary server with one member, so the rules have only one implementation. It
 exits when its standard input closes or its parent dies. Nothing restarts it, because a new node
@@ -7,20 +7,30 @@ would have a fresh budget.
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
+import selectors
 import shutil
 import subprocess
 import sys
 import sysconfig
 import tempfile
+import threading
 import weakref
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from haltgate._transport.client_logic import Attempt, unavailable
-from haltgate._transport.http import Connection, PrivateNodeProtocol, Request, Response, StrPath
+from haltgate._transport.http import (
+    Connection,
+    PrivateNodeProtocol,
+    Request,
+    Response,
+    StrPath,
+    log,
+)
 from haltgate.client import Haltgate
 from haltgate.verdict import Unavailable
 
@@ -28,6 +38,7 @@ _PROTOCOL = 1
 # All times are in seconds. A busy laptop is slow, and there is no other node to fail over to.
 _REQUEST_TIMEOUT = 10.0
 _STOP_TIMEOUT = 5.0
+_KEPT_VARIABLES = ("HALTGATE_GUARD_AUDIT_RECORD_ARGUMENTS", "HALTGATE_PROXY_URL")
 _INSTALL_HINT = 'install it with `pip install "haltgate[local]"`'
 
 
@@ -39,25 +50,23 @@ class NodeAddress:
     api_key: str = field(repr=False)
     admin_env: dict[str, str] = field(repr=False)
     binary: str
+    proxy: tuple[str, str] = field(repr=False)
 
     def command(self, *arguments: str) -> Any:
         """Runs a command as the node's administrator. See `run_command`."""
         return run_command(*arguments, node=self)
 
 
-class PrivateNode:
-    """A child process that serves this program and its workers."""
+class _Server:
+    """A child process that has a proxy, and that runs until its standard input closes."""
 
-    def __init__(self, data_dir: StrPath | None, has_console: bool) -> None:
-        """Starts the node, and returns when it can give verdicts."""
-        binary = find_binary()
-        command = [binary, "private-node", *(["--console"] if has_console else [])]
-        if data_dir is not None:
-            command += ["--data-dir", os.path.abspath(os.path.expanduser(data_dir))]
+    def __init__(self, command: list[str], settings: bytes = b"") -> None:
+        """Starts the process, and returns when it is ready."""
         # Unlike a pipe, a file cannot fill up and block the node.
         with tempfile.TemporaryFile() as errors:
             self._process = subprocess.Popen(
                 command,
+                bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
@@ -66,15 +75,14 @@ class PrivateNode:
                 start_new_session=True,
             )
             self.is_owned = True
-            _nodes.add(self)
+            _servers.add(self)
             try:
-                assert self._process.stdout
-                ready = json.loads(self._process.stdout.readline())
-                if ready["protocol"] != _PROTOCOL:
+                assert self._process.stdin and self._process.stdout
+                self._process.stdin.write(settings)
+                self._ready = ready = json.loads(self._process.stdout.readline())
+                if ready.get("protocol", _PROTOCOL) != _PROTOCOL:
                     raise ValueError("incompatible protocol")
-                self.address = NodeAddress(
-                    ready["url"], ready["api_key"], ready["admin_env"], binary
-                )
+                self.proxy: tuple[str, str] = ready["proxy_url"], ready["directory"]
             except BaseException as error:
                 self.stop()
                 if not isinstance(error, Exception):
@@ -86,13 +94,29 @@ class PrivateNode:
                 raise RuntimeError(f"`{' '.join(command)}` failed to start: {reason}") from None
 
     def stop(self) -> None:
-        """Stops the node and waits for it, unless this process is a fork of the node's parent."""
+        """Stops the process, and waits for it unless it still has open requests."""
+        if self.is_owned and (count := self._request_stop()):
+            log.warning(
+                "Haltgate: %s still open, and will be charged when the provider has answered",
+                "1 model request is" if count == 1 else f"{count} model requests are",
+            )
+            self._disown()
         self._close_pipes()
         try:
             self._process.wait(_STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
+
+    def _request_stop(self) -> int:
+        """Returns the number of open requests."""
+        assert self._process.stdin and self._process.stdout
+        self._process.stdin.close()
+        with selectors.DefaultSelector() as selector, suppress(ValueError, KeyError):
+            selector.register(self._process.stdout, selectors.EVENT_READ)
+            if selector.select(_STOP_TIMEOUT):
+                return int(json.loads(self._process.stdout.readline())["open_requests"])
+        return 0
 
     def _close_pipes(self) -> None:
         for pipe in self._process.stdin, self._process.stdout:
@@ -105,16 +129,44 @@ class PrivateNode:
         self._close_pipes()
 
 
+class PrivateNode(_Server):
+    """The node that serves this program and its workers."""
+
+    def __init__(self, data_dir: StrPath | None, has_console: bool) -> None:
+        command = [find_binary(), "private-node", *(["--console"] if has_console else [])]
+        if data_dir is not None:
+            command += ["--data-dir", os.path.abspath(os.path.expanduser(data_dir))]
+        super().__init__(command)
+        url, key, admin_env = (self._ready[name] for name in ("url", "api_key", "admin_env"))
+        self.address = NodeAddress(url, key, admin_env, command[0], self.proxy)
+
+
+def private_proxy(settings: bytes) -> tuple[str, str]:
+    """Returns the URL and the directory of this process's proxy for a cluster."""
+    with _proxy_locks.setdefault(os.getpid(), threading.Lock()):
+        server = _proxies.get(settings)
+        if not server or server._process.poll() is not None:
+            if server:
+                server._close_pipes()
+            server = _proxies[settings] = _Server([find_binary(), "private-proxy"], settings)
+        return server.proxy
+
+
+@atexit.register
+def stop_proxies() -> None:
+    while _proxies:
+        _proxies.popitem()[1].stop()
+
+
 class LocalClient(Haltgate):
     """The client of a private node. It does not retry after the node has exited."""
 
     # Starting a thread for each report would be a large part of the time of a local call.
     _worker_idle_time = 1.0
-    _is_private = True
 
     def __init__(self, node: NodeAddress) -> None:
         super().__init__(node.url, api_key=node.api_key, timeout=_REQUEST_TIMEOUT)
-        self.node = node
+        self.node, self._node_proxy = node, node.proxy
         self._has_exited = False
 
     def _new_connection(self, attempt: Attempt) -> Connection:
@@ -206,7 +258,7 @@ def _environment() -> dict[str, str]:
     return {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith("HALTGATE_") or name == "HALTGATE_GUARD_AUDIT_RECORD_ARGUMENTS"
+        if not name.startswith("HALTGATE_") or name in _KEPT_VARIABLES
     }
 
 
@@ -214,12 +266,15 @@ def _error_text(stderr: bytes) -> str:
     return stderr.decode(errors="replace").strip().removeprefix("error: ")
 
 
-_nodes: weakref.WeakSet[PrivateNode] = weakref.WeakSet()
+_servers: weakref.WeakSet[_Server] = weakref.WeakSet()
+_proxies: dict[bytes, _Server] = {}
+# One lock for each process, because a fork can copy a lock while it is held.
+_proxy_locks: dict[int, threading.Lock] = {}
 
 
 def _disown_after_fork() -> None:
-    for node in _nodes:
-        node._disown()
+    for server in _servers:
+        server._disown()
 
 
 if sys.platform != "win32":

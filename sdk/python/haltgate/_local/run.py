@@ -24,11 +24,8 @@ from haltgate._local.totals import (
     Balance,
     Total,
     lowest_budget,
-    refuse_budget_behind_proxy,
     warn_about_worker,
 )
-from haltgate._models.call import ENCLOSING_BUDGET
-from haltgate._models.run_proxy import shares_budgets
 from haltgate._tags import session_tags
 from haltgate._transport.blocking import Transport
 from haltgate._transport.client_logic import Steps, Wait, encode_json, new_id, parse_wait
@@ -131,8 +128,6 @@ class Run(Session):
         # An inherited budget is already a total of an enclosing run.
         if not lowest_budget([e for e in all_limits if all(e is not own for own in self._limits)]):
             child._total = None
-        elif shares_budgets(self):
-            refuse_budget_behind_proxy("run")
         child._enclosing = [*self._enclosing, *([self] if self._total else [])]
         if any(outer._owner_pid != getpid() for outer in child._enclosing):
             warn_about_worker(getpid())
@@ -251,7 +246,7 @@ class Run(Session):
             reason_class="unaffordable",
             message=message,
             model_message=message,
-            blocked_by=ENCLOSING_BUDGET,
+            blocked_by="enclosing run",
             ticket=None,
             balance=None,
         )
@@ -295,40 +290,47 @@ class Run(Session):
         approval = verdict.approval
         if not approval or not _is_pending(verdict):
             return verdict
-        tool = json.loads(call.body).get("tool") or "a model"
-        if self._approver and not self._approver.mode:
-            message = (
-                f"the call to {tool} needs approval {approval.id}, but there is no approver; run "
-                "the program in a terminal, or pass approvals= to haltgate.init"
-            )
-            log.warning("Haltgate: %s", message)
-            verdict = replace(verdict, message=message)
+        verdict = self._explain_pending(
+            verdict, json.loads(call.body).get("tool") or "a model", wait
+        )
         if wait <= 0:
             return verdict
         if self._approver:
-            verdict = yield from self._ask_approver(self._approver, call, verdict, wait)
-        else:
+            yield from self._await_decision(verdict, wait)
+        verdict = yield from super()._decide(call, 0 if self._approver else wait)
+        return replace(verdict, approval=approval) if verdict.successor else verdict
+
+    def _explain_pending(self, verdict: Verdict, tool: str, wait: float) -> Verdict:
+        assert verdict.approval
+        if self._approver and not self._approver.mode:
+            message = (
+                f"the call to {tool} needs approval {verdict.approval.id}, but there is no "
+                "approver; run the program in a terminal, or pass approvals= to haltgate.init"
+            )
+            log.warning("Haltgate: %s", message)
+            return replace(verdict, message=message)
+        if wait > 0 and not self._approver:
             log.warning(
                 "Haltgate: a call to %s is waiting (%s); an approver can allow it with "
                 "`haltgate approvals approve %s`",
                 tool,
                 verdict.reason,
-                approval.id,
+                verdict.approval.id,
             )
-            verdict = yield from super()._decide(call, wait)
-        return replace(verdict, approval=approval) if verdict.successor else verdict
+        return verdict
 
-    def _ask_approver(
-        self, approver: Approver, call: CallRequest, pending: Verdict, wait: float
-    ) -> Steps[Verdict]:
+    def _await_decision(self, pending: Verdict, wait: float) -> Steps[bool]:
+        if not self._approver:
+            return (yield from super()._await_decision(pending, wait))
         deadline = monotonic() + wait
         # Only the console decides later. Asking again logs a new sign-in link.
-        while not (yield from approver.ask(pending, wait, _is_async.get())):
-            verdict = yield from super()._decide(call, min(wait, _LINK_INTERVAL))
-            wait = deadline - monotonic()
-            if wait <= 0 or not _is_pending(verdict):
-                return verdict
-        return (yield from super()._decide(call, 0))
+        while (wait := deadline - monotonic()) > 0:
+            if (yield from self._approver.ask(pending, wait, _is_async.get())):
+                return True
+            is_decided = yield from super()._await_decision(pending, min(wait, _LINK_INTERVAL))
+            if is_decided or wait <= _LINK_INTERVAL:
+                return is_decided
+        return False
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,15 +35,14 @@ from haltgate._local.limits import (
     read_guard_file,
     warn_about_unused_rules,
 )
-from haltgate._local.private_node import LocalClient, NodeAddress, PrivateNode
+from haltgate._local.private_node import LocalClient, NodeAddress, PrivateNode, stop_proxies
 from haltgate._local.run import Run
 from haltgate._local.totals import (
     lowest_budget,
-    refuse_budget_behind_proxy,
     set_node_budget,
     warn_about_worker,
 )
-from haltgate._models.call import _warn_about_open_calls, all_background_requests
+from haltgate._models.call import _warn_about_open_calls
 from haltgate._proposal import Proposal
 from haltgate._tags import session_tags
 from haltgate._transport.client_logic import Money, Wait, parse_wait
@@ -166,8 +165,6 @@ def init(
     if client := _cluster_client():
         sets += [limits] if limits else []
         sets += [] if guard_file is None else [read_guard_file(guard_file)]
-        if meter_models and lowest_budget(sets):
-            refuse_budget_behind_proxy("init")
     _stop()
     try:
         approver = None
@@ -306,13 +303,14 @@ def current_session() -> Run:
 
 
 def shutdown() -> None:
-    """Ends the default session, sends the remaining reports and stops the private node.
+    """Ends the default session, sends the remaining reports and stops the private node or proxy.
 
     This happens automatically when the program exits. Afterward, guarded functions are denied and
     model clients are not metered, until `init` is called again. In a worker process, this function
     leaves the parent's session and node running.
     """
     _stop()
+    stop_proxies()
     hooks.disable()
 
 
@@ -395,7 +393,6 @@ def _stop() -> None:
     node, _node = _node, None
     try:
         if session := _context.set_default(None):
-            all_background_requests.cut()
             session._exit()
             session._transport.close()
     finally:

@@ -19,7 +19,6 @@ from typing import NamedTuple
 
 from haltgate._local.limits import Limits, dollars
 from haltgate._local.private_node import NodeAddress
-from haltgate._models.run_proxy import proxy_url
 from haltgate._transport.http import StrPath, log
 
 _NODE_BUDGET = "org/local/budget/total"
@@ -107,13 +106,3 @@ def set_node_budget(
         budget = budget and budget + Decimal(starts[key])
     if budget:
         node.command("budget", "set", _NODE_BUDGET, f"{budget:f}")
-
-
-def refuse_budget_behind_proxy(function: str) -> None:
-    """Raises `ValueError` inside `haltgate run`, whose session on a cluster has the model calls."""
-    if proxy_url():
-        raise ValueError(
-            f"the budget of {function}() cannot limit model requests on a cluster, because the "
-            "enclosing `haltgate run` counts them; start the program without that command, or "
-            "give the budget to the agent with `haltgate budget set`"
-        )

@@ -1,4 +1,4 @@
-"""Finds the provider and the API of a URL, as `crates/model-api/src/provider.rs` does."""
+"""Recognizes the URLs of model APIs, as `crates/model-api/src/provider.rs` does."""
 
 from __future__ import annotations
 
@@ -24,12 +24,8 @@ _ORDINARY = r"[A-Za-z0-9_.@-]*"
 class Route(NamedTuple):
     """What the path of a request shows."""
 
-    provider: Provider
-    api: str | None = None
-    """The format of the request, or `None` if it is free or outside the model API."""
-    family: str = "openai"
+    is_free: bool = False
     model: str | None = None
-    is_streamed: bool | None = None
 
 
 def provider_with_id(id: str) -> Provider:
@@ -53,13 +49,18 @@ def route(provider: Provider, method: str, path: str) -> Route | None:
     """Classifies a request to a provider's own host. Returns `None` if it is not supported."""
     for base, names in provider["bases"].items():
         start = _match_base(base, path)
-        if start and (found := _route_in(names, provider, method, path[start.end() :])):
+        if start and (found := _route_in(tuple(names), method, path[start.end() :])):
             return found
+    return None
+
+
+def is_outside(provider: Provider, method: str, path: str) -> bool:
+    """Returns whether a request without a route is outside the provider's model API."""
     # Some servers ignore the case of a path.
     bases = (base for base in provider["bases"] if _match_base(base, path.lower()))
     closest = max(bases, key=len, default="")
     outside = (own for own in provider.get("outside", ()) if own.split()[-1].startswith(closest))
-    return Route(provider) if _matches_any(outside, method, path) else None
+    return _matches_any(outside, method, path)
 
 
 def route_end(provider: Provider | None, method: str, path: str) -> Route | None:
@@ -71,7 +72,7 @@ def route_end(provider: Provider | None, method: str, path: str) -> Route | None
         [name for own in provider["bases"].values() for name in own] if provider else _ASSUMED_SETS
     )
     for slash in re.finditer("/", path):
-        if found := _route_in(dict.fromkeys(names), provider, method, path[slash.start() :]):
+        if found := _route_in(tuple(names), method, path[slash.start() :]):
             return found
     return None
 
@@ -80,18 +81,14 @@ def _match_base(base: str, path: str) -> re.Match[str] | None:
     return re.match(f"{_regex(base)}(?=/|$)", path)
 
 
-def _route_in(
-    names: Iterable[str], provider: Provider | None, method: str, path: str
-) -> Route | None:
+@functools.lru_cache(maxsize=1024)
+def _route_in(names: tuple[str, ...], method: str, path: str) -> Route | None:
     for paths in (PATH_SETS[name] for name in names):
-        family = paths["family"]
-        owner = provider or BY_ID[family]
-        if _matches_any([*paths.get("free", ()), *paths.get("stored", ())], method, path):
-            return Route(owner)
-        for own in paths.get("metered", ()) if method == "POST" else ():
-            if found := re.fullmatch(_regex(own["path"]), path):
-                model = unquote(found[1]) if found.groups() else None
-                return Route(owner, own["api"], family, model, own.get("is_streamed"))
+        if _matches_any(paths["free"], method, path):
+            return Route(is_free=True)
+        for pattern in paths["metered"] if method == "POST" else ():
+            if found := re.fullmatch(_regex(pattern), path):
+                return Route(model=unquote(found[1]) if found.groups() else None)
     return None
 
 

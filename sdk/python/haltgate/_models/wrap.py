@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import copy
 import functools
-import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NoReturn
 
-from haltgate._http.exchange import Metering
-from haltgate._http.for_httpx import metered_client, unwrapping_denials
+from haltgate._adapters.interception import assigned
+from haltgate._http import hooks
+from haltgate._http.target import model_host, wrapping
 from haltgate._models.providers import provider_with_id
-from haltgate._models.request import not_metered
+from haltgate._transport.requests import not_metered
 
 # WebSocket connections do not use the HTTP client. No library can connect to this URL.
 _WEBSOCKET_URL = "haltgate-cannot-meter-websockets://invalid"
@@ -22,8 +22,8 @@ _WEBSOCKET_URL = "haltgate-cannot-meter-websockets://invalid"
 
 def wrap_client(client: Any, session: object, subagent: str | None, provider: str | None) -> Any:
     """Returns a metered copy of `client`, or raises `TypeError` if it is not supported."""
-    providers = {} if provider is None else {"": provider_with_id(provider)}
-    metering = Metering(session, subagent, providers, is_model_client=True)
+    metering = session, subagent, provider and provider_with_id(provider)["id"]
+    hooks.install_once()
     for base in type(client).__mro__:
         package = base.__module__.partition(".")[0]
         if package in ("openai", "anthropic") and base.__name__ == "BaseClient":
@@ -36,10 +36,9 @@ def wrap_client(client: Any, session: object, subagent: str | None, provider: st
     )
 
 
-def _meter_copy(client: Any, metering: Metering) -> Any:
+def _meter_copy(client: Any, metering: object) -> Any:
     """Adds metering to a copy of an OpenAI or Anthropic client, and to its future copies."""
-    client._client = metered_client(client._client, metering, wraps_denials=True)
-    client.request = _raising_denials(client.request)
+    client._client = _metered_client(client._client, metering)
 
     def copy_client(**options: Any) -> Any:
         return _meter_copy(type(client).copy(client, **options), metering)
@@ -55,23 +54,48 @@ def _meter_copy(client: Any, metering: Metering) -> Any:
     return client
 
 
-def _raising_denials(request: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps the SDK method that contains its retry loop, so that a denial arrives unchanged."""
-
-    @functools.wraps(request)
-    def sync_request(*args: Any, **kwargs: Any) -> Any:
-        with unwrapping_denials():
-            return request(*args, **kwargs)
-
-    @functools.wraps(request)
-    async def async_request(*args: Any, **kwargs: Any) -> Any:
-        with unwrapping_denials():
-            return await request(*args, **kwargs)
-
-    return async_request if inspect.iscoroutinefunction(request) else sync_request
+def _metered_client(inner: Any, metering: object) -> Any:
+    """Returns an HTTP client that sends through `inner`, with `metering` as `wrapping`."""
+    inner = inner._inner if isinstance(inner, _Client) else inner
+    for base in type(inner).__mro__:
+        library = base.__module__.partition(".")[0]
+        if library in ("httpx", "httpx2") and base.__name__ in ("Client", "AsyncClient"):
+            return _metered_class(base)(inner, metering)
+    raise TypeError(f"cannot meter a client that sends its requests with {type(inner).__name__}")
 
 
-def _wrap_google(client: Any, base: Any, metering: Metering) -> Any:
+@functools.cache
+def _metered_class(base: Any) -> Any:
+    # The providers' SDKs check the type of their HTTP client.
+    mixin = _Client if base.__name__ == "Client" else _AsyncClient
+    return type(f"Metered{base.__name__}", (mixin, base), {})
+
+
+class _Client:
+    def __init__(self, inner: Any, metering: object) -> None:
+        self._inner, self._metering, self.build_request = inner, metering, inner.build_request
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_inner"), name)
+
+    def send(self, request: Any, **options: Any) -> Any:
+        with assigned(wrapping, self._metering), assigned(model_host, request.url.host):
+            return self._inner.send(request, **options)
+
+    def close(self) -> None:
+        """Leaves the connections open, because they belong to the original client."""
+
+
+class _AsyncClient(_Client):
+    async def send(self, request: Any, **options: Any) -> Any:
+        with assigned(wrapping, self._metering), assigned(model_host, request.url.host):
+            return await self._inner.send(request, **options)
+
+    async def aclose(self) -> None:
+        """See `close`."""
+
+
+def _wrap_google(client: Any, base: Any, metering: object) -> Any:
     """Returns a metered copy of a `genai.Client`, or of its `aio` attribute."""
     original = client._api_client
     has_mtls = (
@@ -86,7 +110,7 @@ def _wrap_google(client: Any, base: Any, metering: Metering) -> Any:
     # This reference keeps the original alive, because its finalizer closes the shared connections.
     api._original_client = client
     api._httpx_client, api._async_httpx_client = (
-        metered_client(inner, metering, wraps_denials=False)
+        _metered_client(inner, metering)
         for inner in (original._httpx_client, original._async_httpx_client)
     )
     # With these options, the SDK uses neither aiohttp nor requests, and closes nothing.
@@ -124,4 +148,4 @@ class _NoWebSockets(Mapping[str, Any]):
 
 
 def _refuse_websocket() -> NoReturn:
-    raise not_metered("a request for a WebSocket connection")
+    raise not_metered("a WebSocket connection")

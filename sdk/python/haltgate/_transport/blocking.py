@@ -46,8 +46,10 @@ class Transport:
 
     # The number of seconds for which the last worker of the outbox waits for another report.
     _worker_idle_time = 0.0
-    # Whether the client is that of a private node, which only this program uses.
-    _is_private = False
+    # The URL and the directory of the proxy, if the client is that of a private node.
+    _node_proxy: tuple[str, str] | None = None
+    # Whether the client is a test double, which has no proxy.
+    _is_scripted = False
 
     def __init__(self, cluster: Cluster, credentials: Credentials, journal: StrPath | None) -> None:
         self._cluster = cluster

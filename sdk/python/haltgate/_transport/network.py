@@ -16,7 +16,7 @@ import socket
 import time
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
-from urllib.parse import unquote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 
 from haltgate._threads import DaemonThread
 
@@ -45,6 +45,12 @@ class Proxy(NamedTuple):
 
     def __repr__(self) -> str:
         return f"http://{authority(self.host, self.port)}"
+
+    @property
+    def url(self) -> str:
+        """The URL, including the credentials."""
+        user = self.credentials and f"{quote(self.credentials, safe=':')}@"
+        return f"http://{user}{authority(self.host, self.port)}"
 
     @classmethod
     def from_env(cls, host: str, port: int) -> Proxy | None:

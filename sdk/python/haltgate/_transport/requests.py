@@ -79,3 +79,13 @@ def already_allowed_error(id: str) -> Denied:
         model_message="This call may have run already, so it was not run again. "
         "Do not repeat it until you know whether it ran; tell the user.",
     )
+
+
+def not_metered(what: str) -> Denied:
+    """Returns the error for a request that can cost money but cannot be metered."""
+    return Denied(
+        f"Haltgate cannot meter {what}, so it was not sent; to count its cost yourself, send it "
+        "inside session.model_call, with a client that is not wrapped; to exempt its URL, pass "
+        "providers={URL: None} to haltgate.init (not_metered)",
+        reason="not_metered",
+    )

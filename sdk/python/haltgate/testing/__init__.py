@@ -29,8 +29,11 @@ class Scripted(Haltgate):
     """A fake `Haltgate` client that returns a fixed verdict for each tool and needs no node.
 
     For example, `Scripted({"pay": deny()})` denies `pay` and allows every other tool. It allows
-    every model call, and lists those in neither `asked` nor `outcomes`.
+    every model call, and lists those in neither `asked` nor `outcomes`. Model requests over HTTP
+    are sent directly, and are not metered.
     """
+
+    _is_scripted = True
 
     def __init__(self, tools: Mapping[str, ScriptedVerdict] | None = None) -> None:
         """Creates a fake client.
@@ -48,7 +51,7 @@ class Scripted(Haltgate):
         self.outcomes: list[dict[str, Any]] = []
         """The reported outcomes. The list is complete after the client has been closed."""
         self.usage: list[dict[str, Any]] = []
-        """The reported usage of each model call."""
+        """The reported usage of each `model_call`."""
         self._model_calls: set[str] = set()
         # The attempt token with which each call was allowed, by session and call ID.
         self._attempts: dict[str, dict[str, str]] = {}
