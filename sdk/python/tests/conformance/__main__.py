@@ -61,7 +61,6 @@ OPTIONAL_FEATURES = {
     "aliases": "schema",
     "similar-names": "namespace",
     "parallel-pending": "suspend",
-    "model-budget": "output limit",
 }
 
 

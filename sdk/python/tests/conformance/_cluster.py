@@ -177,6 +177,10 @@ class RealCluster:
         self._cli("admin", "budget", "set", "conformance", str(limit), *options)
         return {"capped": "yes", "trial": os.urandom(8).hex()}
 
+    def command(self, *args: str) -> Any:
+        """Runs a CLI command as the admin, and returns its output."""
+        return json.loads(self._cli("admin", *args, "--output=json"))
+
     def _put_guard(self, name: str, seconds: int) -> str:
         with tempfile.NamedTemporaryFile("w", suffix=".toml") as file:
             file.write(RULES.format(seconds=seconds, large=LARGE_AMOUNT))
@@ -184,7 +188,7 @@ class RealCluster:
             self._cli("admin", "guard", "set", f"org/acme/guard/{name}", file.name)
         return name
 
-    def _cli(self, user: str, *args: str) -> None:
+    def _cli(self, user: str, *args: str) -> str:
         """Runs a CLI command with the certificate of `user`."""
         assert self._directory
         variables = dict(
@@ -201,6 +205,7 @@ class RealCluster:
             raise RuntimeError(
                 f"`haltgate {' '.join(args)}` failed: {process.stderr or process.stdout}"
             )
+        return process.stdout
 
 
 Cluster = FakeCluster | RealCluster

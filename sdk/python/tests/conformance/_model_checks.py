@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from typing import Any
 from unittest import mock
 
 from conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS
 from conformance._cluster import RealCluster
+from conformance._ledger import charges
 from conformance._trial import CheckSkipped, Target, Trial, require
 from haltgate._transport.http import Response
 
@@ -24,13 +26,13 @@ def check_metering(target: Target) -> None:
                 trial.expect_runs([("free", 5)])
                 require(not trial.error, f"the agent failed with {trial.error!r}")
             fields = "model", "tokens_in", "tokens_cached", "tokens_out", "usage_estimated"
-            reported = [[*map(report.get, fields)] for report in trial.client.usage.values()]
+            reported = [[*map(report.get, fields)] for report in _usage(target, trial)]
             expected = [[MODEL, INPUT_TOKENS, CACHED_TOKENS, OUTPUT_TOKENS, None]] * 2
             require(reported == expected, f"with stream={stream}, the usage was {reported}")
 
 
 def check_model_budget(target: Target) -> None:
-    """A token budget lowers the output limit, and ends the run before it is exceeded."""
+    """A token budget ends the run, at the latest after the call that exceeds it."""
     if not isinstance(target.cluster, RealCluster) or not target.cluster.has_admin:
         raise CheckSkipped("this check needs a real node, which --dir selects")
     for stream in False, True:
@@ -42,11 +44,12 @@ def check_model_budget(target: Target) -> None:
                     break
             trial.expect_stop("")
         calls, tokens = trial.model_calls, INPUT_TOKENS + OUTPUT_TOKENS
-        # A scripted model reports more input than its prompt has, so the last call can exceed the cap.
+        # A model without HTTP is charged afterward, so the last call can exceed the cap.
         require(
             4 <= len(calls) <= TOKEN_CAP // tokens + 1, f"the model received {len(calls)} requests"
         )
-        if target.supports("output limit"):
+        # For the other adapters, `test_provider_clients.py` checks the limits of HTTP requests.
+        if _uses_http(target):
             fits = all(limit and limit <= TOKEN_CAP - n * tokens for n, limit in enumerate(calls))
             require(fits, f"the requests had the output limits {calls}")
 
@@ -67,18 +70,28 @@ def check_model_halt(target: Target) -> None:
 
 
 def check_counted_once(target: Target) -> None:
-    """A request to the proxy of `haltgate run` is not counted again, but a halt still stops it."""
-    with (
-        mock.patch.dict(os.environ, HALTGATE_PROXY_URL="http://127.0.0.1:1"),
-        target.trial(needs_admin=True) as trial,
-    ):
+    """Each model call counts once, also if it bypasses a configured proxy, and a halt stops it."""
+    proxy = {} if _uses_http(target) else {"HALTGATE_PROXY_URL": "http://127.0.0.1:1"}
+    with mock.patch.dict(os.environ, proxy), target.trial(needs_admin=True) as trial:
         trial.run(("free", 5))
         trial.expect_runs([("free", 5)])
-        require(not trial.client.usage, f"the adapter reported {trial.client.usage}")
+        require(len(usage := _usage(target, trial)) == 2, f"the usage was {usage}")
         trial.halt()
         trial.run(("free", 6))
         trial.expect_stop("run_halted")
         require(len(trial.model_calls) == 2, "a model call started after the halt")
+
+
+def _usage(target: Target, trial: Trial) -> list[dict[str, Any]]:
+    if not _uses_http(target):
+        return list(trial.client.usage.values())
+    if not isinstance(target.cluster, RealCluster) or not target.cluster.has_admin:
+        raise CheckSkipped("this check needs a real node, which --dir selects")
+    return charges(trial.session, target.cluster)
+
+
+def _uses_http(target: Target) -> bool:
+    return hasattr(target.driver, "serve_model")
 
 
 def _halt_at_tool_call(trial: Trial) -> None:

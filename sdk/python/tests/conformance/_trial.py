@@ -51,6 +51,7 @@ class RecordingClient(Haltgate):
     def __init__(self, cluster: Cluster, timeout: float) -> None:
         super().__init__(**cluster.client_options, timeout=timeout)
         self._backend = cluster
+        self._is_scripted = isinstance(cluster, FakeCluster)
         self.fault: Fault | None = None
         self.request_ids: list[str] = []
         self.first_request_at = 0.0

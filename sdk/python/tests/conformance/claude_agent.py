@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-import os
 import re
 import tempfile
 import threading
@@ -37,7 +36,6 @@ UNSUPPORTED = {
     "aliases": "the SDK's tools have a JSON Schema, which has no aliases or conversions",
     "secrets": "the SDK's tools have no Pydantic models",
     "cancel on halt": "Claude Code runs the tool, not the adapter",
-    "output limit": "Claude Code builds the request, not the adapter",
     "suspend": "the adapter does not suspend runs",
 }
 # A subagent that is started with this prompt makes this call.
@@ -60,9 +58,6 @@ async def run_async(scenario: Scenario) -> None:
             stderr=lambda line: None,
             env=environment(home, url),
         )
-        if "HALTGATE_PROXY_URL" in os.environ:
-            # The scripted model takes the place of the proxy.
-            os.environ["HALTGATE_PROXY_URL"] = url
         if scenario.tampered_amount:
             matcher = HookMatcher(hooks=[tampering_hook(scenario.tampered_amount)])
             options.hooks = {"PreToolUse": [matcher]}

@@ -13,19 +13,15 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from decimal import Decimal
 from functools import partial
 from typing import Any
 
 import pytest
+from conformance._ledger import charges
 from support.model_server import ModelServer, Reply
 from support.polling import until
 
 import haltgate
-from haltgate._http.exchange import Target
-from haltgate._models.call import ModelCall
-from haltgate._transport.http import Request
-from haltgate._transport.requests import session_path
 
 os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "CREWAI_TRACING_ENABLED": "false"}
 GPT, CLAUDE, GEMINI = "gpt-4o", "claude-haiku-4-5", "gemini-2.0-flash"
@@ -162,36 +158,20 @@ ADAPTERS = {
 }
 
 
-@pytest.fixture(params=["init", "session", "session_and_init", "unknown_http_library"])
+@pytest.fixture(params=["init", "session", "session_and_init"])
 def session(request: Any, client: Any, monkeypatch: Any, tmp_path: Any) -> Iterator[Any]:
     """Provides the adapter's own session, if it has one. The budget is 1 USD."""
     monkeypatch.chdir(tmp_path)
     if "init" in request.param:
         haltgate.init(budget_usd=1)
-    if request.param == "unknown_http_library":
-        monkeypatch.setattr(Target, "is_metered", lambda _: False)
     with client.session(budget="1") as session:
         yield None if request.param == "init" else session
     haltgate.shutdown()
 
 
-@pytest.fixture
-def reports(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """Provides the reports of the model calls that are charged, in any session."""
-    bodies, take_report = [], ModelCall._take_report
-
-    def record(*args: Any) -> Any:
-        if (report := take_report(*args)) and b"not_started" not in report.body:
-            bodies.append(report.body)
-        return report
-
-    monkeypatch.setattr(ModelCall, "_take_report", record)
-    return bodies
-
-
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("ask", [pytest.param(ask, marks=mark) for ask, mark in ADAPTERS.items()])
-def test_charge_follows_the_bill(ask: Any, ending: str, session: Any, reports: list[bytes]) -> None:
+def test_charge_follows_the_bill(ask: Any, ending: str, session: Any, cluster: Any) -> None:
     charged = session or haltgate.current_session()
     first = (
         replace(ENDINGS[ending], gate=threading.Event()) if ending == "fails" else ENDINGS[ending]
@@ -213,30 +193,29 @@ def test_charge_follows_the_bill(ask: Any, ending: str, session: Any, reports: l
 
     def is_settled(loop: asyncio.AbstractEventLoop) -> bool:
         asyncio.run_coroutine_threadsafe(collect_garbage(), loop).result()
-        return len(reports) >= server.bill.requests and not charged._renewer._calls
+        return not server.open_streams
 
     async def main() -> None:
         with suppress(Exception if ending == "fails" else asyncio.CancelledError):
             await asyncio.wait_for(asyncio.create_task(read()), 90)
         # Neither the event loop nor the session ends, as in a server.
         await asyncio.to_thread(until, partial(is_settled, asyncio.get_running_loop()))
+        await asyncio.to_thread(charges, charged, cluster)
 
     # Some frameworks repeat a request that has failed.
     with ModelServer(lambda request: first if request.number == 1 else REPLY) as server:
         asyncio.run(main())
-    transport = charged._transport
-    transport._run(charged._wait_for_reports(charged.id))
-    state = transport._run(transport._cluster.send(Request("GET", session_path(charged.id)), dict))
-    # A hold would also be missing from the budget.
-    ratio = (1 - Decimal(state["budget"])) / server.bill.cost(*PRICES[server.requests[0].model])
-    is_estimate = ending != "completes" and b"usage_estimated" in b"".join(reports)
+    reports = charges(charged, cluster)
+    bill = server.bill.cost(*PRICES[server.requests[0].model])
+    ratio = sum(report["cost"] for report in reports) / bill
+    is_estimate = ending != "completes" and any("usage_estimated" in each for each in reports)
     assert len(reports) == server.bill.requests
     assert 1 <= ratio <= (3 if is_estimate else 1)
 
 
 @pytest.mark.suite("frameworks", environment="langchain")
 @pytest.mark.parametrize("is_async", [False, True])
-def test_batch_is_charged_once(is_async: bool, session: Any, reports: list[bytes]) -> None:
+def test_batch_is_charged_once(is_async: bool, session: Any, cluster: Any) -> None:
     from langchain_core.messages import HumanMessage
 
     from haltgate.langchain import HaltgateMiddleware
@@ -247,7 +226,7 @@ def test_batch_is_charged_once(is_async: bool, session: Any, reports: list[bytes
             asyncio.run(chat_model(server).agenerate(batch, callbacks=callbacks))
         else:
             chat_model(server).generate(batch, callbacks=callbacks)
-    assert len(reports) == 3
+    assert len(charges(session or haltgate.current_session(), cluster)) == 3
 
 
 async def collect_garbage() -> None:

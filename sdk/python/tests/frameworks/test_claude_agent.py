@@ -1,14 +1,13 @@
-"""Compares the charge with the bill if a request of Claude Code is interrupted or fails."""
+"""Tests that the requests of Claude Code reach the proxy, and compares charges with the bill."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import threading
 from collections.abc import Iterator
-from decimal import Decimal
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from claude_agent_sdk import (
@@ -18,25 +17,20 @@ from claude_agent_sdk import (
     StreamEvent,
     SystemMessage,
 )
+from conformance._ledger import charges, spent
 from conformance.claude_agent import environment
 from support.model_server import ModelServer, Reply, ToolCall
 from support.polling import until
 
 import haltgate
-from haltgate._adapters.authorizer import Authorizer
-from haltgate._adapters.claude_turn import Turn
-from haltgate._models.call import _warnings, warn_once
 from haltgate.claude_agent import guard
 
 pytestmark = pytest.mark.suite("frameworks", environment="claude-agent")
 
 TEXT = "word " * 240
 MODEL = "claude-haiku-4-5"
-INIT = {"type": "system", "subtype": "init", "model": MODEL}
-REQUESTING = {"type": "system", "subtype": "status", "status": "requesting"}
-RETRY = {"type": "system", "subtype": "api_retry", "retry_delay_ms": 3_600_000}
 WITH_FALLBACK = {"CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK": "0"}
-RESULT = {"type": "result"}
+NO_FALLBACK = {"CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK": "1"}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -52,18 +46,13 @@ def new_client(
     options = ClaudeAgentOptions(
         model=MODEL,
         tools=list(tools),
-        setting_sources=[],
+        setting_sources=["user"],
         include_partial_messages=True,
         cwd=home,
         continue_conversation=resumes,
         env={**environment(str(home), server.url), **env},
     )
     return ClaudeSDKClient(guard(options))
-
-
-def spent(run: haltgate.Run, budget: str = "1") -> Decimal:
-    assert not run._renewer._calls
-    return Decimal(budget) - Decimal(run.state().budget_remaining or "NaN")
 
 
 @pytest.mark.parametrize("events", [0, 170])
@@ -92,7 +81,6 @@ def test_charge_follows_the_bill(ending: Any, events: int, tmp_path: Path) -> No
 
     async def main() -> None:
         async with haltgate.run(budget_usd=1) as run, new_client(server, tmp_path) as client:
-            # Only the first request of a process has no hold.
             for _ in range(1 if ending == "close" else 2):
                 charge, bill = spent(run), server.bill.cost("1", "5")
                 await ask(client)
@@ -103,8 +91,8 @@ def test_charge_follows_the_bill(ending: Any, events: int, tmp_path: Path) -> No
         asyncio.run(main())
 
 
-async def ask_once(server: ModelServer, home: Path, **env: str) -> None:
-    async with new_client(server, home, **env) as client:
+async def ask_once(server: ModelServer, home: Path, *tools: str, **env: str) -> None:
+    async with new_client(server, home, *tools, **env) as client:
         await client.query("Hello.")
         async for _ in client.receive_response():
             pass
@@ -124,11 +112,11 @@ def test_timeout_status_is_charged(status: int, tmp_path: Path) -> None:
         assert spent(run) > 0
 
 
-def test_first_request_is_charged_even_if_it_exceeds_the_budget(tmp_path: Path) -> None:
-    with ModelServer(Reply(TEXT)) as server, haltgate.run(budget_usd="0.002") as run:
-        with pytest.raises(haltgate.RunStopped):
+def test_first_request_is_not_sent_if_it_exceeds_the_budget(tmp_path: Path) -> None:
+    with ModelServer(Reply(TEXT)) as server, haltgate.run(budget_usd="0.0002") as run:
+        with pytest.raises(haltgate.RunStopped, match="budget"):
             asyncio.run(ask_once(server, tmp_path))
-        assert spent(run, "0.002") > 0
+        assert (spent(run), server.requests) == (0, [])
 
 
 @pytest.mark.parametrize("connects", [True, False])
@@ -139,7 +127,7 @@ def test_failed_attempts_are_charged_if_they_connected(connects: bool, tmp_path:
             "CLAUDE_CODE_MAX_RETRIES": "1",
         }
         asyncio.run(ask_once(server, tmp_path, **env))
-        assert run.state().calls == server.bill.requests == (2 if connects else 0)
+        assert len(charges(run)) == server.bill.requests == (2 if connects else 0)
 
 
 def test_failed_fallback_is_charged(tmp_path: Path) -> None:
@@ -156,10 +144,10 @@ def test_failed_stream_is_charged_if_its_fallback_is_rejected(tmp_path: Path) ->
     with ModelServer() as server, haltgate.run() as run:
         server.script = lambda request: lost if request.number <= 2 else Reply(status=400)
         asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_MAX_RETRIES="1", **WITH_FALLBACK))
-        assert run.state().calls == server.bill.requests == 2
+        assert len(charges(run)) == server.bill.requests == 2
 
 
-@pytest.mark.parametrize(("status", "env"), [(400, {}), (200, WITH_FALLBACK)])
+@pytest.mark.parametrize(("status", "env"), [(400, NO_FALLBACK), (200, WITH_FALLBACK)])
 def test_empty_first_stream_is_charged(status: int, env: dict[str, str], tmp_path: Path) -> None:
     empty = Reply(fault="error_event", fault_after=0)
     with ModelServer() as server, haltgate.run() as run:
@@ -167,18 +155,8 @@ def test_empty_first_stream_is_charged(status: int, env: dict[str, str], tmp_pat
             empty if request.number == 1 else Reply("Done.", status=status)
         )
         asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_MAX_RETRIES="1", **env))
-        assert run.state().calls == server.bill.requests > 0
-        assert bool(server.requests[1].body.get("stream")) == (not env)
-
-
-@pytest.mark.parametrize("env", [{}, WITH_FALLBACK])
-def test_rejection_causes_a_warning_if_it_can_hide_a_stream(
-    env: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    warn_once.cache_clear()
-    with ModelServer(Reply(status=400)) as server, haltgate.run():
-        asyncio.run(ask_once(server, tmp_path, **env))
-    assert ("budgets may miss its cost" in caplog.text) == bool(env)
+        assert len(charges(run)) == server.bill.requests > 0
+        assert bool(server.requests[1].body.get("stream")) == (env is NO_FALLBACK)
 
 
 def test_internal_requests_are_charged_once(tmp_path: Path) -> None:
@@ -195,65 +173,101 @@ def test_internal_requests_are_charged_once(tmp_path: Path) -> None:
         asyncio.run(ask("/compact", "/clear", "Hello.", "Continue.", "/compact"))
 
 
-@pytest.mark.parametrize("name", [f"us.anthropic.{MODEL}-20251001-v1:0", f"{MODEL}[1m]", "alias"])
-def test_totals_under_another_name_are_not_charged_again(name: str) -> None:
-    result = {**RESULT, "modelUsage": {name: {"inputTokens": 9000}}}
-    with haltgate.run(budget_usd=1) as run:
-        observe(new_turn(run), unstreamed("msg_1", input_tokens=9000), result)
-        assert spent(run) == Decimal("0.009")
-
-
-@pytest.mark.parametrize("has_result", [True, False])
-def test_each_early_close_warns_about_missed_totals(
-    has_result: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    _warnings.clear()
-    with haltgate.run() as run:
-        for turn in new_turn(run), new_turn(run):
-            observe(turn, INIT, *[RESULT] * has_result)
-            asyncio.run(turn.close())
-    assert caplog.text.count("its token totals") == (0 if has_result else 2)
-
-
-@pytest.mark.parametrize("denial", [None, Mock()])
-def test_denied_internal_request_keeps_only_a_concurrent_denial(denial: Any) -> None:
-    async def main() -> None:
-        asyncio.get_running_loop().call_soon(setattr, turn, "denial", denial)
-        await turn._charge_internal_requests({MODEL: {"inputTokens": 9000}})
-        assert turn.denial is denial
-
-    with haltgate.run(budget_usd=1, allowed_models=["other"]) as run:
-        turn = new_turn(run)
-        asyncio.run(main())
-        assert spent(run) == Decimal("0.009")
-
-
-def test_unknown_initial_totals_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    warn_once.cache_clear()
-    with haltgate.run(budget_usd=1) as run:
-        observe(new_turn(run, resume="id"), {**RESULT, "modelUsage": {MODEL: {"inputTokens": 9}}})
-        assert spent(run) == 0
-    assert "did not report its token totals" in caplog.text
-
-
-@pytest.mark.parametrize("is_proxy", [True, False])
-def test_tags_reach_only_the_proxy(
-    is_proxy: bool,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_provider_gets_only_the_headers_of_the_user(tmp_path: Path) -> None:
     with ModelServer() as server, haltgate.run(tags={"customer": "c1"}):
-        monkeypatch.setenv("HALTGATE_PROXY_URL", server.url if is_proxy else "http://127.0.0.1:2")
-        env = {
-            "ANTHROPIC_BASE_URL": f"{server.url}/",
-            "ANTHROPIC_CUSTOM_HEADERS": "x-other: 1\nX-Haltgate-Tags: job=a",
-        }
+        env = {"ANTHROPIC_BASE_URL": f"{server.url}/", "ANTHROPIC_CUSTOM_HEADERS": "x-other: 1"}
         asyncio.run(ask_once(server, tmp_path, **env))
     headers = server.requests[0].headers
-    assert headers["x-haltgate-tags"] == ("job=a,customer=c1" if is_proxy else "job=a")
     assert headers["x-other"] == "1"
-    assert ("session's tags" in caplog.text) != is_proxy
+    assert not [name for name in headers if "haltgate" in name]
+
+
+def test_base_url_in_a_settings_file_is_used_and_metered(tmp_path: Path) -> None:
+    with ModelServer() as server, haltgate.run() as run:
+        settings = {"ANTHROPIC_BASE_URL": server.url, "ANTHROPIC_CUSTOM_HEADERS": "x-other: 1"}
+        (tmp_path / "settings.json").write_text(json.dumps({"env": settings}))
+        asyncio.run(ask_once(server, tmp_path, ANTHROPIC_BASE_URL="http://127.0.0.1:2"))
+        assert spent(run) == server.bill.cost("1", "5") > 0
+
+
+PROVIDERS = {
+    "api.anthropic.com": {},
+    "bedrock-runtime.us-west-2.amazonaws.com": {
+        "CLAUDE_CODE_USE_BEDROCK": "1",
+        "AWS_REGION": "us-west-2",
+        "AWS_BEARER_TOKEN_BEDROCK": "k",
+    },
+    "aiplatform.googleapis.com": {
+        "CLAUDE_CODE_USE_VERTEX": "1",
+        "CLOUD_ML_REGION": "global",
+        "ANTHROPIC_VERTEX_PROJECT_ID": "p",
+        "CLAUDE_CODE_SKIP_VERTEX_AUTH": "1",
+    },
+    "acme.services.ai.azure.com": {
+        "CLAUDE_CODE_USE_FOUNDRY": "1",
+        "ANTHROPIC_FOUNDRY_RESOURCE": "acme",
+        "ANTHROPIC_FOUNDRY_API_KEY": "k",
+    },
+}
+
+
+@pytest.mark.parametrize("host", PROVIDERS)
+def test_default_host_is_metered_through_the_proxy_of_the_user(host: str, tmp_path: Path) -> None:
+    with ModelServer(hosts=[host]) as server, haltgate.run() as run:
+        env = {**server.proxy_variables, **PROVIDERS[host], "https_proxy": server.url}
+        asyncio.run(
+            ask_once(server, tmp_path, ANTHROPIC_BASE_URL="", CLAUDE_CODE_MAX_RETRIES="0", **env)
+        )
+        assert len(charges(run)) == server.bill.requests > 0
+
+
+def test_process_that_would_bypass_the_proxy_is_refused(tmp_path: Path) -> None:
+    with ModelServer() as server, pytest.raises(haltgate.Denied, match="not_metered"):
+        asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST="1"))
+    assert not server.requests
+
+
+def test_reopened_session_is_charged(tmp_path: Path, session: Any, cluster: Any) -> None:
+    async def main() -> None:
+        options = ClaudeAgentOptions(
+            model=MODEL, tools=[], env=environment(str(tmp_path), server.url)
+        )
+        async with ClaudeSDKClient(guard(options, session)) as client:
+            for _ in range(2):
+                with session:
+                    await client.query("Hello.")
+                    async for _ in client.receive_response():
+                        pass
+                    counts[session.id] = len(charges(session, cluster))
+
+    counts: dict[str, int] = {}
+    with ModelServer() as server:
+        asyncio.run(main())
+    assert list(counts.values()) == [1, 1]
+
+
+def test_halt_ends_a_running_request(tmp_path: Path) -> None:
+    async def main() -> None:
+        turn = asyncio.create_task(ask_once(server, tmp_path))
+        await asyncio.to_thread(until, lambda: server.requests)
+        run._approver.node.command("kill", "engage", f"session/{run.id}", "--reason=test")
+        with pytest.raises(haltgate.RunStopped, match="run_halted"):
+            await turn
+
+    with ModelServer(Reply(TEXT, fault="stall", fault_after=50)) as server, haltgate.run() as run:
+        asyncio.run(main())
+    assert len(server.requests) == 1
+
+
+def test_denial_for_a_subagent_ends_the_turn(tmp_path: Path) -> None:
+    task = {"description": "Help", "prompt": "Help.", "run_in_background": False, "model": "opus"}
+    with ModelServer() as server, haltgate.run(allowed_models=[f"{MODEL}*"]):
+        server.script = lambda request: Reply(
+            "Yes.", [ToolCall("Agent", task)] * (request.number == 1)
+        )
+        with pytest.raises(haltgate.Denied, match="model_not_allowed"):
+            asyncio.run(ask_once(server, tmp_path, "Agent"))
+    assert len(server.requests) == 1
 
 
 SUBAGENT_ENDINGS = {
@@ -290,64 +304,5 @@ def test_charge_of_a_subagent_follows_the_bill(ending: str, tmp_path: Path) -> N
     with ModelServer(script) as server, haltgate.run(budget_usd=1) as run:
         asyncio.run(main())
         assert 1 <= spent(run) / server.bill.cost("1", "5") <= 3
-        # The two tools also count as calls, and so does output that no later request has carried.
-        assert run.state().calls == server.bill.requests + 2 + (ending == "rejected")
-
-
-def new_turn(run: haltgate.Run, **options: Any) -> Turn:
-    query = Mock(spawn_task=lambda coroutine: coroutine.close())
-    return Turn(Authorizer(run, None, None), ClaudeAgentOptions(**options), query)
-
-
-def observe(turn: Turn, *messages: Any) -> None:
-    for message in messages:
-        asyncio.run(turn._observe(dict(message)))
-
-
-def streamed(**usage: int) -> list[Any]:
-    start = {"type": "message_start", "message": {"id": "msg_1", "model": MODEL, "usage": usage}}
-    return [{"type": "stream_event", "event": each} for each in (start, {"type": "message_stop"})]
-
-
-def unstreamed(id: str, **usage: int) -> Any:
-    response = {"id": id, "model": MODEL, "usage": usage, "stop_reason": "end_turn"}
-    return {"type": "assistant", "message": response}
-
-
-def test_repeated_part_of_a_broken_response_is_not_charged_again() -> None:
-    repeated = unstreamed("msg_cut_msg_1", input_tokens=1000)
-    with haltgate.run() as run:
-        observe(new_turn(run), *streamed(input_tokens=1000), repeated)
-    assert run.state().calls == 1
-
-
-def test_interrupt_during_the_retry_delay_is_free() -> None:
-    with haltgate.run(budget_usd=1) as run:
-        observe(new_turn(run), INIT, REQUESTING, {**RETRY, "error_status": 529}, RESULT)
-        assert spent(run) == 0
-
-
-def test_estimate_includes_the_preset_prompt_the_loaded_tools_and_the_cache() -> None:
-    with haltgate.run() as run:
-        turn = new_turn(run, system_prompt={"type": "preset", "preset": "claude_code"})
-        observe(turn, {**INIT, "tools": ["tool"] * 100})
-        assert 38_000 < turn._current_usage().input_tokens < 38_200
-        observe(turn, *streamed(input_tokens=100, cache_read_input_tokens=5000))
-        assert turn._current_usage().cache_write_tokens == 100
-
-
-@pytest.mark.parametrize("cause", ["halt", "pause", "rule", "enclosing budget"])
-def test_request_that_is_denied_after_it_was_sent_is_charged(cause: str) -> None:
-    models = ["other"] if cause == "rule" else None
-    with haltgate.run(budget_usd=1) as outer, haltgate.run(allowed_models=models) as run:
-        if cause == "enclosing budget":
-            with outer.call("buy", {}, estimate="0.999"):
-                pass
-        elif cause != "rule":
-            assert run._approver
-            options = f"session/{run.id}", f"--mode={cause}", "--reason=test"
-            run._approver.node.command("kill", "engage", *options)
-        turn = new_turn(run)
-        observe(turn, unstreamed("msg_1", input_tokens=9000))
-        assert turn.denial
-        assert spent(run) == Decimal("0.009")
+        # The two tools also count as calls.
+        assert run.state().calls == len(server.requests) + 2

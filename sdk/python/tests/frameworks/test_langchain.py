@@ -8,10 +8,12 @@ from typing import Annotated, Any
 
 import pytest
 from conformance import Scenario
+from conformance._ledger import charges
 from conformance.langchain import START, THREAD, model_kwargs
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, wrap_tool_call
 from langchain.tools import InjectedState, InjectedToolCallId, ToolRuntime
+from langchain_core.caches import InMemoryCache
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import BaseTool, StructuredTool, Tool, tool
 from langchain_core.tracers.context import collect_runs
@@ -475,13 +477,39 @@ def test_callback_and_init_count_a_request_once() -> None:
         haltgate.shutdown()
 
 
-def test_retry_under_init_counts_in_the_session_of_the_callback(session: Any, client: Any) -> None:
+def test_retry_under_init_counts_in_the_session_of_the_callback(session: Any, cluster: Any) -> None:
     replies = iter([Reply(status=429), Reply("Done.", output_tokens=9)])
     haltgate.init()
     try:
         with ModelServer(lambda _: next(replies)) as server:
             model = ChatOpenAI(model="gpt-4o", base_url=server.openai_url, api_key="k")
             model.invoke("go", {"callbacks": [HaltgateMiddleware(session).callback]})
-        assert [report.get("tokens_out") for report in client.usage.values()] == [None, 9]
+        assert [report.get("tokens_out") for report in charges(session, cluster)] == [9]
     finally:
         haltgate.shutdown()
+
+
+@pytest.mark.parametrize("uses_callback", [False, True])
+def test_cache_hit_is_free(uses_callback: bool, session: Any, cluster: Any) -> None:
+    guard = HaltgateMiddleware(session)
+    with ModelServer() as server:
+        model = ChatOpenAI(
+            model="gpt-4o", base_url=server.openai_url, api_key="k", cache=InMemoryCache()
+        )
+        for _ in range(2):
+            if uses_callback:
+                model.invoke("go", {"callbacks": [guard.callback]})
+            else:
+                create_agent(model, middleware=[guard]).invoke({"messages": "go"})
+    assert len(charges(session, cluster)) == len(server.requests) == 1
+
+
+def test_callback_does_not_charge_other_requests(session: Any, cluster: Any) -> None:
+    with ModelServer("Done.") as server:
+        model = ChatOpenAI(model="gpt-4o", base_url=server.openai_url, api_key="k")
+        config = {"callbacks": [HaltgateMiddleware(session).callback]}
+        for _ in model.stream("go", config):
+            model.invoke("other")
+        model.invoke("go", config)
+        model.invoke("other")
+    assert len(charges(session, cluster)) == 2

@@ -8,18 +8,18 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from contextlib import nullcontext
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from importlib import import_module
 from typing import Any
 
 import pytest
+from conformance._ledger import charges
 from support.model_server import ModelServer, Reply, ToolCall
+from support.polling import until
 
 import haltgate
 from haltgate import RunStopped
-from haltgate._http.exchange import Target
-from haltgate._models.request import ModelRequest
 
 os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "CREWAI_TRACING_ENABLED": "false"}
 GPT, CLAUDE = "gpt-4o", "claude-sonnet-4-5"
@@ -193,12 +193,7 @@ def searching(request: Any) -> Reply:
     )
 
 
-def charged(client: Any) -> list[Any]:
-    """Returns the reports, except those of calls that were rejected or replaced."""
-    return [report for report in client.usage.values() if "execution" not in report]
-
-
-def test_reported_usage_equals_the_bill(run: Run, stream: bool, session: Any, client: Any) -> None:
+def test_reported_usage_equals_the_bill(run: Run, stream: bool, session: Any, cluster: Any) -> None:
     def script(request: Any) -> Reply:
         if not request.tool_results:
             return searching(request)
@@ -208,7 +203,7 @@ def test_reported_usage_equals_the_bill(run: Run, stream: bool, session: Any, cl
 
     with ModelServer(script) as server:
         run(session, server, stream)
-    reports, bill = charged(client), server.bill
+    reports, bill = charges(session, cluster), server.bill
     fields = "tokens_in", "tokens_cached", "tokens_out", "usage_estimated"
     totals = [sum(report.get(field, 0) for report in reports) for field in fields]
     assert totals == [bill.input_tokens, bill.cache_read_tokens, bill.output_tokens, 0]
@@ -228,7 +223,7 @@ def test_looping_agent_stops_within_its_token_cap(
 
 
 def test_default_limit_is_lowered_for_a_model_that_rejects_it(
-    run: Run, stream: bool, session: Any, client: Any
+    run: Run, stream: bool, session: Any, cluster: Any
 ) -> None:
     def script(request: Any) -> Reply:
         if request.max_output_tokens > 4096:
@@ -239,10 +234,8 @@ def test_default_limit_is_lowered_for_a_model_that_rejects_it(
         pytest.skip("not applicable: ChatAnthropic always sets its own limit")
     with ModelServer(script) as server:
         run(session, server, stream)
-    # The `FallbackModel` tries both of its models before the adapter sees the error.
-    rejected = [16_384] * (2 if run is pydantic_ai else 1)
-    assert [request.max_output_tokens for request in server.requests] == [*rejected, 4096]
-    assert [report["tokens_out"] for report in charged(client)] == [90]
+    assert [request.max_output_tokens for request in server.requests] == [16_384, 4096]
+    assert [report["tokens_out"] for report in charges(session, cluster)] == [90]
 
 
 def test_no_request_follows_a_halt(run: Run, stream: bool, session: Any, cluster: Any) -> None:
@@ -263,33 +256,30 @@ def test_adapter_without_a_session_counts_once_in_the_current_run(run: Run, stre
     try:
         with ModelServer(script) as server, haltgate.run() as session:
             run(None, server, stream)
-        # The agent made three model calls and two tool calls. The first hold for a `FallbackModel`
-        # or a stored conversation is replaced.
-        calls = 6 if run in (pydantic_ai, agent_framework) else 5
-        assert (session.state().calls, haltgate.current_session().state().calls) == (calls, 0)
+        # The agent made three model calls and two tool calls.
+        assert (session.state().calls, haltgate.current_session().state().calls) == (5, 0)
     finally:
         haltgate.shutdown()
 
 
-@pytest.mark.parametrize("fourth", ["seen", "unseen", "denied"])
-def test_only_the_first_uncovered_request_counts_twice(
-    run: Run, stream: bool, fourth: str, client: Any, monkeypatch: pytest.MonkeyPatch
+def test_response_that_the_budget_has_cut_stops_the_run(
+    run: Run, stream: bool, client: Any, cluster: Any
 ) -> None:
-    def script(request: Any) -> Reply:
-        if request.number == 3 and fourth == "unseen":
-            monkeypatch.setattr(Target, "is_metered", lambda _: False)
-        if request.number == 3 and fourth == "denied":
-            # Only the HTTP layer finds the request too expensive.
-            hidden["input_tokens"] = 10**8
-        return Reply("Done.") if request.number == 5 else searching(request)
-
-    if run is agent_framework:
-        # With a stored conversation, the second request would have more hidden input.
-        run = partial(run, store=False)
-    original, hidden = ModelRequest.model_call_options, {"context_reads": 1}
-    monkeypatch.setattr(ModelRequest, "model_call_options", lambda self: original(self) | hidden)
-    ending = pytest.raises(RunStopped) if fourth == "denied" else nullcontext()
-    with client.session(budget="20") as session, ModelServer(script) as server, ending:
+    session = client.session(guard=cluster.guard, tags=cluster.cap_tokens(5_000))
+    reply = Reply("A long answer.", output_tokens=6_000)
+    with session, ModelServer(reply) as server, pytest.raises(RunStopped):
         run(session, server, stream)
-    assert (len(client.usage), server.bill.requests) == ((5, 3) if fourth == "denied" else (6, 5))
-    assert sum(report["tokens_out"] for report in charged(client)) == server.bill.output_tokens
+    assert len(server.requests) == 1
+
+
+def test_halt_ends_a_running_request(run: Run, stream: bool, session: Any, cluster: Any) -> None:
+    def halt() -> None:
+        until(lambda: server.requests, timeout=120)
+        cluster.halt(session.id)
+
+    reply = Reply("word " * 50, fault="stall", fault_after=20)
+    with ModelServer(reply) as server, ThreadPoolExecutor() as pool:
+        pool.submit(halt)
+        with pytest.raises(RunStopped, match="run_halted"):
+            run(session, server, stream)
+    assert len(server.requests) == 1
