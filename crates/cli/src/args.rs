@@ -378,6 +378,12 @@ pub enum Command {
     /// docs/reference/private-node.md.
     #[command(after_help = examples!["haltgate private-node", "haltgate private-node --data-dir ./state --console"])]
     PrivateNode(PrivateNode),
+    /// Run the LLM proxy that an SDK or `haltgate run` starts.
+    ///
+    /// The proxy serves one program, and reads its settings from standard input. See
+    /// docs/reference/sdk-proxy-protocol.md.
+    #[command(after_help = examples!["haltgate private-proxy"])]
+    PrivateProxy,
     /// Check the decision logic against SP/1.0 test vectors.
     ///
     /// SP/1.0 is the protocol that Haltgate implements. See docs/internals/specification.md.

@@ -78,6 +78,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Probe(args) => cluster::server::probe(args).await,
         Command::Kubernetes(command) => Box::pin(kubernetes::run(command)).await,
         Command::PrivateNode(args) => Box::pin(local::private_node::run(args)).await,
+        Command::PrivateProxy => Box::pin(haltgate_run::private_proxy::serve()).await,
         Command::Conformance(Conformance::Run { file }) => development::conformance::run(&file),
         Command::Completions { shell } => {
             let mut script = Vec::new();

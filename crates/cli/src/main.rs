@@ -87,7 +87,7 @@ fn run(arguments: &[OsString]) -> ExitCode {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if matches!(
         cli.command,
-        Command::PrivateNode(_) | Command::Hook(_) | Command::Mcp(_)
+        Command::PrivateNode(_) | Command::PrivateProxy | Command::Hook(_) | Command::Mcp(_)
     ) {
         // A call passes through several tasks, and waking another thread for each step takes
         // longer than the step itself. Each thread also needs memory.

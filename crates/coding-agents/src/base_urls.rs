@@ -8,11 +8,9 @@ use std::path::{Path, PathBuf};
 
 use haltgate_connection::agent_connection::variable;
 use haltgate_model_api::{Family, Provider};
-use haltgate_proxy::{Proxy, Upstream};
+use haltgate_proxy::{ProxyUrls, Upstream};
 use haltgate_terminal::output;
 
-/// The variable with the common prefix of a run's base URLs.
-pub const PROXY_URL_VARIABLE: &str = "HALTGATE_PROXY_URL";
 /// The variables without which the clients of each family refuse to send a request.
 const KEY_VARIABLES: [(Family, &str); 4] = [
     (Family::OpenAi, "OPENAI_API_KEY"),
@@ -97,7 +95,7 @@ impl Upstreams {
         let host = base.parse::<hyper::Uri>().ok();
         let known = host.and_then(|uri| Provider::from_host(uri.host()?));
         let provider = known
-            .or_else(|| provider_behind_outer_run(base))
+            .or_else(|| haltgate_proxy::provider_behind_run(base))
             .unwrap_or(assumed);
         let same = Vec::from_iter(self.list.iter().filter(|other| other.provider.id == provider.id));
         if let Some(existing) = same
@@ -131,23 +129,16 @@ impl Upstreams {
     }
 }
 
-/// Returns the provider if a URL belongs to an enclosing run, which names each upstream after its
-/// provider.
-fn provider_behind_outer_run(url: &str) -> Option<&'static Provider> {
-    let path = url.strip_prefix(&variable(PROXY_URL_VARIABLE)?)?;
-    Provider::from_id(path.split(['/', '_']).nth(1)?)
-}
-
 impl Route {
     /// Returns the base URL at the running proxy.
-    pub fn url(&self, proxy: &Proxy) -> String {
-        proxy.base_url(&self.upstream) + self.suffix
+    pub fn url(&self, proxy: &ProxyUrls) -> String {
+        proxy.base_urls.get(&self.upstream).cloned().unwrap_or_default() + self.suffix
     }
 }
 
 impl BaseUrlVariable {
     /// Returns the variable's name and value.
-    pub fn resolve(&self, proxy: &Proxy) -> (&'static str, String) {
+    pub fn resolve(&self, proxy: &ProxyUrls) -> (&'static str, String) {
         (self.0, self.1.url(proxy))
     }
 }

@@ -6,7 +6,7 @@ mod hooks;
 use std::ffi::OsString;
 use std::path::Path;
 
-use haltgate_proxy::Proxy;
+use haltgate_proxy::ProxyUrls;
 use haltgate_terminal::CliError;
 
 use crate::agent::{AgentRef, HookCommand, Launch, PendingVariable, SettingsWriter};
@@ -80,7 +80,7 @@ impl StartedAgent {
     /// the command runs.
     pub fn configure(
         self,
-        proxy: &Proxy,
+        proxy: &ProxyUrls,
         dir: &Path,
         words: &mut Vec<OsString>,
         variables: &mut Vec<(&'static str, String)>,

@@ -3,7 +3,6 @@
 //! | Module | What it does |
 //! |---|---|
 //! | [`hook`] | Checks a tool call, or reports its outcome |
-//! | [`key_helper`] | Provides the credential for a signed-in user's model calls |
 //! | [`launch_plan`], [`base_urls`] | Point a command at the proxy of `haltgate run`, and add hooks |
 //! | [`single_evaluation`] | Decides which tool calls that proxy leaves to a hook |
 //! | [`setup`] | Adds hooks to an agent's settings, or removes them |
@@ -25,7 +24,6 @@ pub mod base_urls;
 pub mod hook;
 pub mod hook_check;
 mod installed_hooks;
-pub mod key_helper;
 pub mod launch_plan;
 mod machine;
 mod mcp_servers;

@@ -11,8 +11,8 @@
 
 use std::path::PathBuf;
 
-use haltgate_connection::agent_connection::{EnclosingRun, RunRecord};
-use haltgate_proxy::{Delegation, Relay, hook_suffix};
+use haltgate_connection::agent_connection::EnclosingRun;
+use haltgate_proxy::Delegation;
 use hyper::HeaderMap;
 
 use crate::agent::{AgentRef, RequestMatcher};
@@ -20,10 +20,10 @@ use crate::agents;
 use crate::mcp_servers::Candidates;
 
 /// Returns a predicate that tells whether a hook or an MCP proxy already evaluates a tool call.
-pub fn delegation(record: &RunRecord, project_dir: PathBuf) -> Delegation {
-    let path = record.path().to_owned();
+/// `record` is the path of the run's record.
+pub fn delegation(record: PathBuf, project_dir: PathBuf) -> Delegation {
     std::sync::Arc::new(move |headers, tool| {
-        let Some(run) = EnclosingRun::read(&path) else {
+        let Some(run) = EnclosingRun::read(&record) else {
             return false;
         };
         let Some((agent, session_id)) = identify(headers) else {
@@ -34,17 +34,6 @@ pub fn delegation(record: &RunRecord, project_dir: PathBuf) -> Delegation {
         }
         Candidates::find(agent, tool, &project_dir)
             .is_guarded_by_mcp_proxy(|name| run.has_mcp_proxy(name), Some(&run))
-    })
-}
-
-/// Makes a relay tell the central proxy which requests come from a session with active hooks.
-pub fn with_hook_suffix(relay: Relay, record: Option<&RunRecord>) -> Relay {
-    let path = record.map(|record| record.path().to_owned());
-    relay.with_hook_suffix(move |headers| {
-        let (agent, session_id) = identify(headers)?;
-        let run = EnclosingRun::read(path.as_deref()?)?;
-        run.has_hooks(agent.name(), session_id)
-            .then(|| hook_suffix(agent.profile().tools_without_hook))
     })
 }
 

@@ -71,7 +71,8 @@ pub struct AgentConnection {
     /// The handle that keeps the local node from exiting. It is `None` on a cluster, and after
     /// `keep_node_running`.
     pub local_node: Option<LocalNode>,
-    cluster: Option<Cluster>,
+    /// The cluster, or `None` for the local node.
+    pub cluster: Option<Cluster>,
     run_session_key: Option<String>,
 }
 

@@ -16,6 +16,7 @@ pub mod files;
 mod free_ports;
 pub mod local_cluster;
 pub mod local_node;
+pub mod parent_process;
 pub mod pki;
 pub mod saved_login;
 

@@ -197,14 +197,9 @@ impl LocalNode {
         {
             log.set_len(0).map_err(file_error(&self.dir))?;
         }
-        // The shell closes the descriptors that this process has inherited. The node would otherwise
-        // keep the caller's pipes and locks open. It also gets none of the caller's variables.
-        let mut command = Command::new("/bin/sh");
-        command.args(["-c", r#"exec "$@" 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-"#, "sh"]);
-        command
-            .arg(executable()?)
-            .args(["local-node", "serve"])
-            .arg(&self.dir);
+        // The node gets none of the caller's variables.
+        let mut command = background_command()?;
+        command.args(["local-node", "serve"]).arg(&self.dir);
         command.env_clear().current_dir("/");
         output::silence(&mut command, log);
         command.envs(std::env::var_os(IDLE_TIMEOUT_VARIABLE).map(|timeout| (IDLE_TIMEOUT_VARIABLE, timeout)));
@@ -324,6 +319,15 @@ impl LocalNode {
             log: path,
         }
     }
+}
+
+/// Returns a command that runs this executable in a process that may outlive this one. A shell first
+/// closes the inherited descriptors, which would keep the caller's pipes and locks open.
+pub fn background_command() -> Result<Command, NodeError> {
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", r#"exec "$@" 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-"#, "sh"]);
+    command.arg(executable()?);
+    Ok(command)
 }
 
 /// Gives the organization an unlimited budget named `total`, unless that budget exists.

@@ -11,7 +11,7 @@ use futures::{StreamExt as _, stream};
 use haltgate_client::{Client, request_id};
 use haltgate_model_api::Family;
 use haltgate_protocol::proto::shackle::v1 as sp;
-use haltgate_proxy::{Config, Proxy, SingleRun, TotalsHandle, Upstream};
+use haltgate_proxy::{Config, Proxy, ProxyHandle, SingleRun, Upstream};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -29,7 +29,7 @@ const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCA
 pub struct ProxiedModel {
     url: String,
     http: reqwest::Client,
-    pub totals: TotalsHandle,
+    pub proxy: ProxyHandle,
     _servers: JoinSet<()>,
 }
 
@@ -44,9 +44,8 @@ impl ProxiedModel {
             listener.local_addr().map_err(DemoError::ModelServer)?
         );
         let config = Config {
-            listen: ANY_PORT,
             upstreams: vec![Upstream::new("openai", Family::OpenAi, &upstream)],
-            ..Config::default()
+            ..Config::private()
         };
         let registration = sp::RegisterRequest {
             session_key: request_id(),
@@ -57,14 +56,13 @@ impl ProxiedModel {
             ..sp::RegisterRequest::default()
         };
         let run = SingleRun {
-            path_secret: "demo".to_owned(),
             registration,
             ..SingleRun::default()
         };
         let proxy = Proxy::bind(config, client, Some(run)).await?;
-        let (url, totals) = (
-            format!("{}/chat/completions", proxy.base_url("openai")),
-            proxy.totals(),
+        let (url, handle) = (
+            format!("{}/openai/v1/chat/completions", proxy.urls().proxy_url),
+            proxy.handle(),
         );
 
         let mut servers = JoinSet::new();
@@ -76,7 +74,7 @@ impl ProxiedModel {
         Ok(Self {
             url,
             http,
-            totals,
+            proxy: handle,
             _servers: servers,
         })
     }

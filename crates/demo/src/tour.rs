@@ -86,16 +86,22 @@ impl Demo {
             let response = model.request(12_000).await?;
             let status = response.status();
             let body = response.bytes().await?;
-            let totals = model.totals.get().models.into_values().next().unwrap_or_default();
+            let totals = model
+                .proxy
+                .totals()
+                .models
+                .into_values()
+                .next()
+                .unwrap_or_default();
             let Some(message) = error_message(&body) else {
-                let (tokens, cost) = (totals.output_tokens, totals.cost);
+                let (tokens, cost) = (totals.output_tokens, NanoUsd::new(totals.cost_nanos));
                 step(&format!(
                     "request {number}: ALLOW; {tokens} output tokens and ${cost} so far"
                 ));
                 continue;
             };
             step(&format!("request {number}: {status}: {message}"));
-            if status == 402 && (usd("0.45")?..=usd("0.50")?).contains(&totals.cost) {
+            if status == 402 && (usd("0.45")?..=usd("0.50")?).contains(&NanoUsd::new(totals.cost_nanos)) {
                 return Ok(());
             }
             break;

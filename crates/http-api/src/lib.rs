@@ -37,7 +37,7 @@ pub use json_types::{Count, time};
 pub use openapi::openapi_document;
 pub use problem_details::{Problem, status};
 pub use routes::approvals::status_name as approval_status_name;
-pub use routes::calls::{Decision, decide, explain};
+pub use routes::calls::{Decision, decide, explain, refusal};
 pub use routes::outcomes::{read_count, read_error};
 pub use rpc_client::{Caller, CallerClient, RpcClient, Rpcs};
 pub use text_formats::{TIME_FORMS, parse_time, spreadsheet_text};

@@ -42,7 +42,7 @@ pub fn client_builder(roots: RootCertStore) -> Result<ClientBuilder, BuildError>
         .tcp_nodelay(true))
 }
 
-/// Loads the CAs in the PEM file `ca`, or else those of the system.
+/// Loads the CAs in the PEM file or the directory `ca`, or else those of the system.
 pub fn load_roots(ca: Option<&Path>) -> Result<RootCertStore, BuildError> {
     let mut roots = RootCertStore::empty();
     let Some(file) = ca else {
@@ -51,8 +51,12 @@ pub fn load_roots(ca: Option<&Path>) -> Result<RootCertStore, BuildError> {
         return Ok(roots);
     };
     let unreadable = |error| BuildError::UnreadableCa(file.to_owned(), error);
-    for certificate in CertificateDer::pem_file_iter(file).map_err(unreadable)? {
-        roots.add(certificate.map_err(unreadable)?)?;
+    if file.is_dir() {
+        roots.add_parsable_certificates(rustls_native_certs::load_certs_from_paths(None, ca).certs);
+    } else {
+        for certificate in CertificateDer::pem_file_iter(file).map_err(unreadable)? {
+            roots.add(certificate.map_err(unreadable)?)?;
+        }
     }
     if roots.is_empty() {
         return Err(BuildError::EmptyCa(file.to_owned()));

@@ -91,8 +91,6 @@ pub fn contains_api_key(value: &[u8]) -> bool {
 pub fn is_api_key(text: &str) -> bool {
     let is_part =
         |part: &str| (1..=64).contains(&part.len()) && part.bytes().all(|b| b.is_ascii_alphanumeric());
-    // A client of the LLM proxy can append a claim about its hooks.
-    let key = text.split_once('~').map_or(text, |(key, _)| key);
-    let parts = key.strip_prefix("hg_").and_then(|rest| rest.split_once('_'));
+    let parts = text.strip_prefix("hg_").and_then(|rest| rest.split_once('_'));
     parts.is_some_and(|(id, secret)| is_part(id) && is_part(secret))
 }

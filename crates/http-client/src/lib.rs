@@ -36,7 +36,7 @@ use crate::response::{REQUEST_TIMEOUT, RESPONSE_BYTES_MAX};
 pub use crate::roots::{roots_at, system_roots};
 use crate::ssrf::{PublicResolver, is_private_host};
 pub use crate::trusted::{
-    client_with_extra_ca, direct_client, is_loopback, is_secure, probe, trusted_client,
+    client_with_extra_ca, client_with_proxy, direct_client, is_loopback, is_secure, probe, trusted_client,
 };
 pub use crate::tunnel::{TunnelClient, UnsupportedProxyError};
 

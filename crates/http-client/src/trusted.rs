@@ -28,11 +28,20 @@ const PROBE_BYTES_MAX: usize = 64 << 10;
 /// # Errors
 /// Fails if the CA file is unreadable or has no certificates.
 pub fn trusted_client(url: &Url, ca: Option<&Path>) -> Result<Client, BuildError> {
+    client_with_proxy(url, ca, None)
+}
+
+/// Does the same as [`trusted_client`], but `proxy` overrides the environment. It is the URL of an
+/// HTTP proxy, or empty for none.
+///
+/// # Errors
+/// Fails if the proxy's URL is invalid, or if the CA file is unreadable or has no certificates.
+pub fn client_with_proxy(url: &Url, ca: Option<&Path>, proxy: Option<&str>) -> Result<Client, BuildError> {
     let roots = match ca {
         None if url.scheme() != "https" => RootCertStore::empty(),
         _ => load_roots(ca)?,
     };
-    client_with_roots(url, roots)
+    client_with_roots(url, roots, proxy)
 }
 
 /// Does the same as [`trusted_client`], but trusts the CAs in `ca` in addition to the system's.
@@ -44,15 +53,17 @@ pub fn client_with_extra_ca(url: &Url, ca: Option<&Path>) -> Result<Client, Buil
     if ca.is_some() {
         roots.roots.extend(load_roots(ca)?.roots);
     }
-    client_with_roots(url, roots)
+    client_with_roots(url, roots, None)
 }
 
-fn client_with_roots(url: &Url, roots: RootCertStore) -> Result<Client, BuildError> {
+fn client_with_roots(url: &Url, roots: RootCertStore, proxy: Option<&str>) -> Result<Client, BuildError> {
     let mut builder = client_builder(roots)?
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)
         .pool_idle_timeout(IDLE_TIMEOUT);
-    if is_loopback(url) {
+    if let Some(proxy) = proxy.filter(|proxy| !proxy.is_empty()) {
+        builder = builder.proxy(reqwest::Proxy::all(proxy)?);
+    } else if proxy.is_some() || is_loopback(url) {
         builder = builder.no_proxy();
     }
     Ok(builder.build()?)

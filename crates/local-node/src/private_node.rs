@@ -3,29 +3,32 @@
 //!
 //! The sockets and credentials are in a temporary directory. A data directory contains the store.
 //!
-//! The node detects its parent's exit through a pipe, and also polls the process ID, because forked
-//! workers can keep the pipe open. Unlike `PR_SET_PDEATHSIG`, this is portable and independent of
-//! the thread that started the node. There is one worker thread, because waking another adds
-//! latency.
+//! The process also contains the program's LLM proxy. A node with a data directory outlives the
+//! program until the open requests have been charged. If the program restarts meanwhile, its new
+//! process *attaches* to that node through a socket, instead of starting another one.
 
 use std::fs::{File, TryLockError};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
-use haltgate_client::{Credentials, request_id};
+use haltgate_client::{Client, Credentials, request_id};
 use haltgate_connection::files::{RuntimeDir, create_private_dir};
 use haltgate_connection::pki::{CertificateAuthority, CertificateSpec};
-use haltgate_connection::{STARTUP_TIMEOUT, local_cluster};
+use haltgate_connection::{STARTUP_TIMEOUT, local_cluster, parent_process};
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
+use haltgate_proxy::{Proxy, ProxyHandle};
 use haltgate_server::{Config, PrivateNode, PrivateOptions};
 use haltgate_terminal::{CliError, file_error, output};
 use rustix::fs::Mode;
-use rustix::process::{Signal, getpid, getppid, kill_process, umask};
+use rustix::process::{Signal, getpid, kill_process, umask};
 use serde_json::{Value, json};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
 use crate::config_error;
@@ -47,13 +50,17 @@ const DIR_PREFIX: &str = "haltgate-node-";
 /// The longest parent directory for which a socket's path fits into the 104 bytes that macOS
 /// permits.
 const TEMP_DIR_BYTES_MAX: usize = 64;
-const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The time after which a node that is shutting down kills itself. Together with
-/// `PARENT_POLL_INTERVAL`, it is less than a second.
+/// The file in a data directory that its node locks. It contains the path of the `ATTACH_SOCKET`.
+const LOCK_FILE: &str = "node.lock";
+/// The socket on which a node whose program has exited accepts the next one.
+const ATTACH_SOCKET: &str = "attach.sock";
+/// The time after which a node that is shutting down kills itself.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for a data directory whose previous node may still be shutting down.
 const DATA_DIR_TIMEOUT: Duration = Duration::from_secs(2);
 const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The timeout of the proxy's requests to the node, which can be slow on a busy laptop.
+const PROXY_RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// The only variable that overrides the configuration. It selects the calls that are recorded.
 const RECORDING_VARIABLE: &str = "HALTGATE_GUARD_AUDIT_RECORD_ARGUMENTS";
 
@@ -94,19 +101,42 @@ pub struct Options {
 pub async fn run(options: Options) -> Result<(), CliError> {
     haltgate_logging::capture_diagnostics(haltgate_logging::LogFormat::Text);
     umask(Mode::RWXG | Mode::RWXO);
-    let shutdown = shutdown_requested().map_err(CliError::failure)?;
-    tokio::pin!(shutdown);
+    let _ = haltgate_limits::raise_file_limit();
+    let mut terminate = signal(SignalKind::terminate()).map_err(CliError::failure)?;
+    let mut parent_exited = pin!(parent_process::exited().map_err(CliError::failure)?);
     let dir = RuntimeDir::new(&temp_dir(), DIR_PREFIX)?;
-    let (node, _data_dir_lock) = tokio::select! {
+    let socket = dir.path().join(ATTACH_SOCKET);
+    let _lock = match &options.data_dir {
+        Some(data_dir) => match open_data_dir(data_dir, &socket, options.console).await? {
+            DataDir::Locked(lock) => Some(lock),
+            DataDir::Attached(node) => return stay_attached(node, parent_exited).await,
+        },
+        None => None,
+    };
+    let (node, proxy, announcement) = tokio::select! {
         started = Box::pin(start(&options, dir.path())) => started?,
-        () = &mut shutdown => {
+        () = &mut parent_exited => {
             kill_after_timeout();
             return Ok(());
         }
     };
+    output::announce(&announcement);
+    let serve = async {
+        tokio::select! {
+            () = parent_exited => {}
+            _ = terminate.recv() => {}
+        }
+        let listener = options.data_dir.as_ref().map(|_| UnixListener::bind(&socket));
+        output::announce(&json!(proxy.totals_at_exit().await).to_string());
+        match listener {
+            Some(listener) => drain(&proxy, (listener?, &socket), &announcement, &mut terminate).await,
+            // Nobody could read the remaining charges.
+            None => Ok(()),
+        }
+    };
     let result = tokio::select! {
         error = node.failed() => Err(CliError::failure(error)),
-        () = shutdown => Ok(()),
+        result = serve => result.map_err(CliError::failure),
     };
     // Remove the credentials first, because the shutdown may not finish.
     drop(dir);
@@ -117,16 +147,50 @@ pub async fn run(options: Options) -> Result<(), CliError> {
     result
 }
 
-/// Starts the node and prints the line for the parent. Also returns the data directory's lock.
-async fn start(options: &Options, dir: &Path) -> Result<(PrivateNode, Option<File>), CliError> {
+/// Waits for the proxy's open requests, and serves the programs that attach meanwhile, one at a time.
+async fn drain(
+    proxy: &ProxyHandle,
+    (mut listener, socket): (UnixListener, &Path),
+    announcement: &str,
+    terminate: &mut unix::Signal,
+) -> io::Result<()> {
+    loop {
+        let mut program = tokio::select! {
+            biased;
+            () = proxy.drain(terminate.recv()) => return Ok(()),
+            accepted = listener.accept() => accepted?.0,
+        };
+        drop(listener);
+        std::fs::remove_file(socket)?;
+        // An error on this connection only means that the program has exited.
+        let _ = program.write_all(format!("{announcement}\n").as_bytes()).await;
+        let _ = program.read_u8().await;
+        listener = UnixListener::bind(socket)?;
+        let totals = json!(proxy.totals_at_exit().await);
+        let _ = program.write_all(totals.to_string().as_bytes()).await;
+    }
+}
+
+/// Keeps another process's node running until the parent exits, and then prints that node's last line.
+async fn stay_attached(mut node: UnixStream, parent_exited: impl Future) -> Result<(), CliError> {
+    parent_exited.await;
+    let mut totals = String::new();
+    node.shutdown().await.map_err(CliError::failure)?;
+    node.read_to_string(&mut totals)
+        .await
+        .map_err(CliError::failure)?;
+    output::announce(&totals);
+    Ok(())
+}
+
+/// Starts the node and its proxy, and also returns the line for the parent.
+async fn start(options: &Options, dir: &Path) -> Result<(PrivateNode, ProxyHandle, String), CliError> {
     let recording = std::env::var(RECORDING_VARIABLE).ok();
     let overrides = recording.map(|value| (RECORDING_VARIABLE.to_owned(), value));
     let mut config = Config::parse(SETTINGS, Path::new("private node"), dir, overrides.into_iter())
         .map_err(config_error)?;
-    let mut lock = None;
     if let Some(data_dir) = &options.data_dir {
         let data_dir = std::path::absolute(data_dir).map_err(file_error(data_dir))?;
-        lock = Some(lock_data_dir(&data_dir).await?);
         config.node.data_dir = data_dir.join("store");
     }
     let authority = CertificateAuthority::create(dir)?;
@@ -147,13 +211,19 @@ async fn start(options: &Options, dir: &Path) -> Result<(PrivateNode, Option<Fil
     let node = PrivateNode::start(config, server_options)
         .await
         .map_err(CliError::failure)?;
-    let announcement = announcement(dir, &authority.cert_path(), options.console).await?;
-    output::announce(&announcement.to_string());
-    Ok((node, lock))
+    let url = format!("unix://{}", dir.join("agent.sock").display());
+    let client = Client::connect(&[url], Path::new("")).map_err(CliError::failure)?;
+    let client = client.timeout(PROXY_RPC_TIMEOUT);
+    let proxy = Proxy::bind(haltgate_proxy::Config::private(), client, None).await;
+    let proxy = proxy.map_err(CliError::failure)?;
+    let announcement = announcement(dir, &authority.cert_path(), &proxy, options.console).await?;
+    let handle = proxy.handle();
+    tokio::spawn(proxy.serve(std::future::pending()));
+    Ok((node, handle, announcement.to_string()))
 }
 
 /// Issues the API key, and returns everything that the parent needs to use the node.
-async fn announcement(dir: &Path, ca: &Path, has_console: bool) -> Result<Value, CliError> {
+async fn announcement(dir: &Path, ca: &Path, proxy: &Proxy, has_console: bool) -> Result<Value, CliError> {
     let url = |socket: &str| format!("unix://{}", dir.join(socket).display());
     let credentials = |name: &str| Credentials {
         ca: ca.to_owned(),
@@ -172,6 +242,8 @@ async fn announcement(dir: &Path, ca: &Path, has_console: bool) -> Result<Value,
         "version": env!("CARGO_PKG_VERSION"),
         "url": url("agent.sock"),
         "api_key": api_key,
+        "proxy_url": proxy.urls().proxy_url,
+        "directory": dir,
         "admin_env": {
             "HALTGATE_ENDPOINTS": url("admin.sock"),
             "HALTGATE_CA": ca.to_string_lossy(),
@@ -221,23 +293,49 @@ fn issue_certificates(authority: &CertificateAuthority, dir: &Path) -> Result<()
     Ok(())
 }
 
-/// Creates the data directory if necessary, and locks it.
-async fn lock_data_dir(dir: &Path) -> Result<File, CliError> {
+enum DataDir {
+    Locked(File),
+    /// The directory's node is still running, and this is the connection to it.
+    Attached(UnixStream),
+}
+
+/// Creates the data directory if necessary, and locks it or attaches to its node.
+async fn open_data_dir(dir: &Path, socket: &Path, needs_console: bool) -> Result<DataDir, CliError> {
     create_private_dir(dir)?;
-    let (path, started) = (dir.join("node.lock"), Instant::now());
-    let lock = File::create(&path).map_err(file_error(&path))?;
+    let (path, started) = (dir.join(LOCK_FILE), Instant::now());
+    let lock = File::options().create(true).append(true).open(&path);
+    let lock = lock.map_err(file_error(&path))?;
     loop {
         match lock.try_lock() {
-            Ok(()) => return Ok(lock),
+            Ok(()) => {
+                std::fs::write(&path, socket.display().to_string()).map_err(file_error(&path))?;
+                return Ok(DataDir::Locked(lock));
+            }
             Err(TryLockError::Error(error)) => return Err(file_error(&path)(error).into()),
             Err(TryLockError::WouldBlock) if started.elapsed() >= DATA_DIR_TIMEOUT => {
                 let message = format!("the data directory {} is in use by another node", dir.display());
                 let hint = "stop the program that uses it, or give each program its own directory";
                 return Err(CliError::failure(message).with_hint(hint));
             }
-            Err(TryLockError::WouldBlock) => sleep(DATA_DIR_POLL_INTERVAL).await,
+            Err(TryLockError::WouldBlock) => match attach(&path, needs_console).await {
+                Some(node) => return Ok(DataDir::Attached(node)),
+                None => sleep(DATA_DIR_POLL_INTERVAL).await,
+            },
         }
     }
+}
+
+/// Connects to the node that has locked a file, and prints its line for the parent.
+async fn attach(lock_file: &Path, needs_console: bool) -> Option<UnixStream> {
+    let socket = std::fs::read_to_string(lock_file).ok()?;
+    let mut node = UnixStream::connect(socket).await.ok()?;
+    let line = BufReader::new(&mut node).lines().next_line().await.ok()??;
+    let announcement: Value = serde_json::from_str(&line).ok()?;
+    if needs_console && announcement.get("console_url")?.is_null() {
+        return None;
+    }
+    output::announce(&line);
+    Some(node)
 }
 
 /// Returns `TMPDIR` if the path of a socket in it is short enough and needs no escaping in a URL
@@ -250,35 +348,6 @@ pub fn temp_dir() -> PathBuf {
         true => configured,
         false => PathBuf::from("/tmp"),
     }
-}
-
-/// Ignores the terminal's signals from now on. The returned future completes when standard input
-/// closes, the parent process exits or SIGTERM arrives.
-fn shutdown_requested() -> io::Result<impl Future<Output = ()>> {
-    // Tokio never removes a signal handler, even if the stream is dropped.
-    for ignored in [Signal::INT, Signal::QUIT, Signal::HUP, Signal::TSTP] {
-        drop(signal(SignalKind::from_raw(ignored.as_raw()))?);
-    }
-    let (mut terminate, parent) = (signal(SignalKind::terminate())?, getppid());
-    // This is not a blocking task, because the runtime would wait for it when the process exits.
-    let (reading, input_closed) = tokio::sync::oneshot::channel::<()>();
-    std::thread::Builder::new().spawn(move || {
-        let _ = io::copy(&mut io::stdin(), &mut io::sink());
-        drop(reading);
-    })?;
-    // The parent's forked workers can keep the pipe open after the parent has exited.
-    let orphaned = async move {
-        while getppid() == parent {
-            sleep(PARENT_POLL_INTERVAL).await;
-        }
-    };
-    Ok(async move {
-        tokio::select! {
-            _ = input_closed => {}
-            _ = terminate.recv() => {}
-            () = orphaned => {}
-        }
-    })
 }
 
 /// Ensures that the process ends even if a client stalls the shutdown. A data directory loses

@@ -1,7 +1,7 @@
 //! The APIs that can be metered, and the families that they belong to.
 
 use bytes::Bytes;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// A format of requests and responses that the proxy can meter.
@@ -71,7 +71,7 @@ impl Api {
 }
 
 /// A group of APIs with the same error format, key header and convention for base URLs.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Family {
     /// OpenAI's APIs, which most other providers also implement.

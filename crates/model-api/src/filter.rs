@@ -120,6 +120,11 @@ impl ResponseFilter {
         self.progress.stage == Stage::Complete || self.progress.error.is_some()
     }
 
+    /// Returns whether the model may produce more output. Afterward, the usage can still follow.
+    pub fn is_generating(&self) -> bool {
+        self.progress.stage == Stage::Generating
+    }
+
     /// Ends the input and returns the tool calls that need a verdict. Fails if the response is
     /// truncated.
     ///
@@ -142,7 +147,7 @@ impl ResponseFilter {
     /// the number of tokens that is charged for an input of unknown size.
     pub fn usage(&self, elapsed: Duration, ended_by: EndedBy, context_window: u64) -> Usage {
         self.meter.usage(
-            self.progress.stage > Stage::Generating,
+            !self.is_generating(),
             self.codec.is_some(),
             elapsed,
             ended_by,

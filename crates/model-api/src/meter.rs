@@ -22,6 +22,8 @@ const INPUT_ASSUMED_READ_AFTER: Duration = Duration::from_secs(10);
 pub enum EndedBy {
     /// The provider completed the response or failed. The output is estimated.
     Provider,
+    /// The client closed the connection, or its session ended. The usage so far is estimated.
+    Cancellation,
     /// A halt, a revoked key, a shutdown or a lack of memory cut the response. A caller can provoke
     /// some of these, so the highest possible usage up to that moment is charged.
     Interruption,
@@ -260,7 +262,11 @@ impl Meter {
             Some(ProviderError::Overload) => self.output_seen > 0,
             None => !has_ended && (self.output_seen > 0 || elapsed >= INPUT_ASSUMED_READ_AFTER),
         };
-        let charges_max_input = ended_by != EndedBy::Provider || may_be_provoked;
+        let charges_max_input = match ended_by {
+            EndedBy::Provider => may_be_provoked,
+            EndedBy::Cancellation => false,
+            EndedBy::Interruption | EndedBy::Caller => true,
+        };
         let mut usage = match has_input {
             true => reported,
             false if charges_max_input => self.max_input(context_window),
@@ -278,7 +284,7 @@ impl Meter {
                 (EndedBy::Interruption, _) | (_, Some(ProviderError::Other)) => {
                     self.output_bytes.saturating_sub(self.output_seen)
                 }
-                (EndedBy::Provider, _) => 0,
+                (EndedBy::Provider | EndedBy::Cancellation, _) => 0,
             };
             let estimate = self.estimate_output(has_ended, is_event_stream, elapsed, margin);
             let highest = estimate.saturating_add(margin).min(self.held.output_tokens);

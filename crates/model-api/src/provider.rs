@@ -65,6 +65,9 @@ pub struct Provider {
     max_tokens_before_api_version: String,
     /// Whether its streams report usage without the option `include_usage`, which it may reject.
     pub(crate) always_streams_usage: bool,
+    /// Whether it bills the whole answer if the client closes a stream early. The source is
+    /// <https://openrouter.ai/docs/api-reference/streaming>, section "Stream cancellation".
+    pub bills_canceled_streams: bool,
     /// Parts of the names of the models that search or that select another model by themselves.
     pub(crate) unbounded_models: Vec<String>,
     /// Parts of the names of the models whose hold is an estimate although they do not search, for
@@ -247,6 +250,23 @@ impl Provider {
         }
     }
 
+    /// Classifies a request by the end of its path, for a server whose base URL is not known. Without
+    /// a provider, the server is assumed to behave like the one that defines the matching family.
+    pub fn route_by_suffix(provider: Option<&'static Self>, method: &str, path: &str) -> Route {
+        let is_served = |name| provider.is_none_or(|own| own.bases.values().any(|sets| sets.contains(name)));
+        let sets = CATALOG.path_sets.iter().filter(|(name, _)| is_served(*name));
+        let found = path.match_indices('/').find_map(|(start, _)| {
+            sets.clone().find_map(|(_, set)| {
+                let provider = provider.unwrap_or(Self::from_family(set.family));
+                set.route(provider, method, path.get(start..)?)
+            })
+        });
+        found.unwrap_or(Route {
+            family: provider.map(|own| own.family).unwrap_or_default(),
+            kind: RouteKind::Unsupported,
+        })
+    }
+
     /// Returns the field that limits the output of a request with this query.
     pub(crate) fn output_limit(&self, query: &str) -> OutputLimit {
         let mut versions = query
@@ -256,6 +276,11 @@ impl Provider {
             true => OutputLimit::MaxTokens,
             false => self.output_limit,
         }
+    }
+
+    /// Returns whether its responses state their cost.
+    pub const fn states_cost(&self) -> bool {
+        self.stated_cost.is_some()
     }
 
     /// Reads the cost that the `usage` of a response states. A negative or invalid one is ignored.

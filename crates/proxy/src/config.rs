@@ -42,8 +42,9 @@ pub struct Config {
     pub upstreams: Vec<Upstream>,
     /// Whether each tool call in a response needs a verdict before the client receives it.
     pub check_tool_calls: bool,
-    /// Whether the holder of a personal key can claim that hooks check its tool calls instead.
-    pub trust_hooks: bool,
+    /// The first segment of the path of every request to a *private* proxy, which serves only one
+    /// program and forwards its requests to any server.
+    pub path_secret: Option<Secret>,
     /// The output limit that is added to a request that has none.
     pub default_max_output_tokens: u64,
     /// The size limit of a request body.
@@ -107,13 +108,21 @@ pub struct Upstream {
     pub fixed_prices: BTreeMap<String, NanoUsd>,
     /// The CA certificates for verifying the server, instead of the system's.
     pub ca: Option<PathBuf>,
-    /// Whether the upstream belongs to a single run, which has options instead of a configuration
-    /// file.
-    is_in_run: bool,
+    /// The URL of an HTTP proxy, or an empty string for none. By default, the environment decides.
+    pub(crate) http_proxy: Option<String>,
+    pub(crate) source: UpstreamSource,
+}
+
+/// Where the settings of an upstream come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UpstreamSource {
+    ConfigFile,
+    Run,
+    Sdk,
 }
 
 /// A credential. `Debug` does not show it.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Deserialize)]
 pub struct Secret(String);
 
 /// The reason why a proxy cannot start.
@@ -154,7 +163,7 @@ impl Default for Config {
             has_certificate: false,
             upstreams: DEFAULT_FAMILIES.map(upstream).into(),
             check_tool_calls: true,
-            trust_hooks: false,
+            path_secret: None,
             default_max_output_tokens: 16_384,
             max_request_bytes: 64 << 20,
             shutdown_timeout: Duration::from_secs(600),
@@ -166,6 +175,18 @@ impl Default for Config {
 }
 
 impl Config {
+    /// Returns the settings of a [private](Self::path_secret) proxy on a free loopback port. It has
+    /// no named upstreams, and leaves the tool calls to the SDK.
+    pub fn private() -> Self {
+        Self {
+            listen: (Ipv4Addr::LOCALHOST, 0).into(),
+            upstreams: Vec::new(),
+            check_tool_calls: false,
+            path_secret: Some(Secret::new(haltgate_client::attempt_token().replace('-', ""))),
+            ..Self::default()
+        }
+    }
+
     /// Records that the proxy presents a certificate, and limits every upstream to the certificate's
     /// organization. `None` stands for a cluster-wide certificate, which serves all organizations.
     ///
@@ -274,7 +295,7 @@ impl Config {
             has_certificate: false,
             upstreams,
             check_tool_calls: file.check_tool_calls.unwrap_or(defaults.check_tool_calls),
-            trust_hooks: file.trust_hooks.unwrap_or(defaults.trust_hooks),
+            path_secret: None,
             default_max_output_tokens: file
                 .default_max_output_tokens
                 .unwrap_or(defaults.default_max_output_tokens),
@@ -319,7 +340,8 @@ impl Config {
             true => Ok(()),
             false => Err(StartError::invalid(setting, reason)),
         };
-        require(!self.upstreams.is_empty(), "upstreams", "must not be empty")?;
+        let can_forward = !self.upstreams.is_empty() || self.path_secret.is_some();
+        require(can_forward, "upstreams", "must not be empty")?;
         require(
             self.default_max_output_tokens > 0,
             "default_max_output_tokens",
@@ -393,14 +415,15 @@ impl Upstream {
             models: Arc::default(),
             fixed_prices: BTreeMap::new(),
             ca: None,
-            is_in_run: false,
+            http_proxy: None,
+            source: UpstreamSource::ConfigFile,
         }
     }
 
     /// Applies the settings of a single run.
     pub(crate) fn join_run(&mut self, fixed_prices: &BTreeMap<String, NanoUsd>) {
         self.fixed_prices.extend(fixed_prices.clone());
-        self.is_in_run = true;
+        self.source = UpstreamSource::Run;
     }
 
     /// Returns whether the proxy replaces the client's credential with its own.
@@ -430,15 +453,16 @@ impl Upstream {
     /// Says how to allow the requests to a path that cannot be metered.
     pub(crate) fn fixed_price_hint(&self, path: &str) -> String {
         let advice = ". Only that price is charged, so it must be the most that one request can cost";
-        if self.is_in_run {
-            return format!(
-                "you can allow such requests with `haltgate run --fixed-price {path}=USD`{advice}"
-            );
+        match self.source {
+            UpstreamSource::Sdk => "you can meter such requests yourself with `model_call`".to_owned(),
+            UpstreamSource::Run => {
+                format!("you can allow such requests with `haltgate run --fixed-price {path}=USD`{advice}")
+            }
+            UpstreamSource::ConfigFile => format!(
+                "the operator can allow such requests by adding `fixed_prices = {{ \"{path}\" = USD }}` to the upstream `{}`{advice}",
+                self.name
+            ),
         }
-        format!(
-            "the operator can allow such requests by adding `fixed_prices = {{ \"{path}\" = USD }}` to the upstream `{}`{advice}",
-            self.name
-        )
     }
 
     /// Returns whether an organization may use this upstream.
@@ -503,7 +527,6 @@ struct ConfigFile {
     listen: Option<SocketAddr>,
     tls: Option<TlsFiles>,
     check_tool_calls: Option<bool>,
-    trust_hooks: Option<bool>,
     default_max_output_tokens: Option<u64>,
     max_request_bytes: Option<usize>,
     shutdown_timeout: Option<String>,

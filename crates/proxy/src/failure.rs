@@ -32,8 +32,8 @@ pub struct Failure {
     pub ended_by: EndedBy,
     /// Whether a node has refused the request because of one of its limits.
     pub is_overload: bool,
-    /// The balance that the cluster named in its denial.
-    pub balance: Option<Box<sp::BalanceStatus>>,
+    /// The cluster's verdict, if that is the cause.
+    pub verdict: Option<Box<sp::PreExecResponse>>,
 }
 
 impl Failure {
@@ -47,7 +47,7 @@ impl Failure {
             retry_after: is_temporary.then_some(RETRY_AFTER),
             ended_by: EndedBy::Caller,
             is_overload: false,
-            balance: None,
+            verdict: None,
         }
     }
 
@@ -110,16 +110,15 @@ impl Failure {
         if !wait.is_zero() && !message.contains(" resets at ") {
             message += &format!(" The limit resets in {}.", humantime::format_duration(wait));
         }
-        let balance = verdict.balance.clone().map(Box::new);
         if verdict.reason_class() == sp::ReasonClass::Temporary {
             return Self {
-                balance,
+                verdict: Some(Box::new(verdict.clone())),
                 retry_after: Some(wait.max(RETRY_AFTER)),
                 ..Self::new(StatusCode::TOO_MANY_REQUESTS, reason, message)
             };
         }
         Self {
-            balance,
+            verdict: Some(Box::new(verdict.clone())),
             ..Self::new(StatusCode::PAYMENT_REQUIRED, reason, message)
         }
     }

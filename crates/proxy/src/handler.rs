@@ -3,47 +3,53 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use haltgate_client::Client;
 use haltgate_decision::Digest;
 use haltgate_protocol::agent::proxy::is_jwt;
+use haltgate_protocol::attribution::{TAGS_HEADER, parse_tags_header};
 use haltgate_protocol::proto::shackle::v1 as sp;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
+use reqwest::Url;
 use tokio::time::Instant;
 
 use crate::capacity::ResponseMemory;
 use crate::cluster::conversation::Conversation;
 use crate::cluster::interrupts::{self, Interrupts};
-use crate::cluster::sessions::Session;
 use crate::failure::{Failure, OVERLOADED, counted_reason};
 use crate::http::compression::Compression;
 use crate::http::forwarder::{Forwarder, PendingBody};
 use crate::http::inbound::{self, Caller, RequestBody};
 use crate::http::reply::Reply;
+use crate::http::sdk_header::SdkHeader;
 use crate::http::target::{self, Target};
 use crate::http::workload_token;
 use crate::model_call::ModelCall;
 use crate::relay::Relay;
+use crate::sdk_upstreams::{has_same_origin, passes_through_run};
 use crate::state::State;
 use crate::telemetry::metrics::Labels;
 use crate::token_exchange;
 
 /// How long `/readyz` waits for a node. It covers a new connection to another region.
 const READY_TIMEOUT: Duration = Duration::from_millis(2_500);
+const OTHER_CREDENTIAL_WARNING: &str = "the limits of the program's own session do not apply to its model \
+    calls, because `haltgate run` uses another cluster or credential; give both the same HALTGATE_URL and key";
 
 /// Responds to a request. `intercepted` is the host that it was sent to, unless that is the proxy.
 pub async fn handle(
     state: Arc<State>,
-    intercepted: Option<&Forwarder>,
+    intercepted: Option<&Arc<Forwarder>>,
     request: Request<Incoming>,
     mut reply: Reply,
 ) {
     let (head, body) = request.into_parts();
-    if !state.is_single_run() && serve_probe(&state, &head, &mut reply).await {
+    if !state.is_private() && serve_probe(&state, &head, &mut reply).await {
         return;
     }
-    if !state.is_single_run() && token_exchange::matches(&state.config.upstreams, &head) {
+    if !state.is_private() && token_exchange::matches(&state.config.upstreams, &head) {
         return Box::pin(token_exchange::serve(&state, &head, body, &mut reply)).await;
     }
     let (started, mut labels, mut body) = (Instant::now(), Labels::default(), Some(body));
@@ -94,20 +100,23 @@ pub async fn serve_probe(state: &State, head: &Parts, reply: &mut Reply) -> bool
 }
 
 /// Forwards a request. If it fails before it has read the body, it leaves the rest in `incoming`.
-async fn forward<'a>(
-    state: &'a Arc<State>,
-    intercepted: Option<&'a Forwarder>,
+async fn forward(
+    state: &Arc<State>,
+    intercepted: Option<&Arc<Forwarder>>,
     mut head: Parts,
     incoming: &mut Option<Incoming>,
     reply: &mut Reply,
-    labels: &mut Labels<'a>,
+    labels: &mut Labels,
 ) -> Result<(), Failure> {
+    let sdk = read_sdk_header(state, &mut head)?;
+    reply.is_for_sdk = sdk.as_ref().is_some_and(|sdk| sdk.reads_response);
     let routed = match intercepted {
         Some(forwarder) => {
             reply.family = forwarder.upstream.family;
-            Target::intercepted(&forwarder.upstream, &head).map(|target| (forwarder, target, None))
+            Target::intercepted(&forwarder.upstream, &head)
+                .map(|target| (Arc::clone(forwarder), target, None))
         }
-        None => route(state, &head, reply),
+        None => route(state, &head, sdk.as_ref(), reply).await,
     };
     let (forwarder, target, path_key) = routed.inspect_err(|failure| {
         // With other methods, clients only probe what the server supports.
@@ -123,9 +132,13 @@ async fn forward<'a>(
     })?;
     reply.family = target.family;
     state.totals.record_request();
-    let mut caller = Caller::read(path_key, &head, forwarder.upstream.is_managed())?;
-    if state.is_single_run() && caller.subagent.is_empty() {
-        caller.subagent = caller.run.clone().unwrap_or_default();
+    let forwarder = &*forwarder;
+    let mut caller = match &sdk {
+        Some(sdk) => Caller::from_sdk(sdk, &head)?,
+        None => Caller::read(path_key, &head, forwarder.upstream.is_managed())?,
+    };
+    if state.is_single_run {
+        Box::pin(join_run(state, &mut caller)).await?;
     }
     if let Some((relay, session_key)) = &state.relay
         && let Some(path) = relay.central_path(&forwarder.base_url, &target.path)
@@ -147,14 +160,14 @@ async fn forward<'a>(
         ))
         .await;
     }
-    if let Some(claims) = caller.claims.as_ref().filter(|_| !state.is_single_run()) {
+    if let Some(claims) = caller.claims.as_ref().filter(|_| !state.is_single_run) {
         claims.time_left(state.config.has_certificate)?;
     }
     if !forwarder.forwards_api_key {
         workload_token::remove_from(&mut head, caller.claims.as_ref())?;
     }
     let compression = Compression::from_headers(&head.headers)?;
-    labels.upstream = &forwarder.upstream.name;
+    labels.upstream.clone_from(&forwarder.upstream.name);
     labels.api = target
         .endpoint
         .as_ref()
@@ -187,13 +200,14 @@ async fn forward<'a>(
         ));
     }
     let unread = incoming.as_mut().ok_or_else(Failure::internal)?;
-    // A small metered request is cheap to parse, so the halt check can wait for its verdict.
-    if target.endpoint.is_none() || compression.is_some() || !inbound::is_small(unread) {
+    // The halt check can wait for the verdict, unless parsing the request could delay other callers.
+    let is_expensive = compression.is_some() || !inbound::is_small(unread);
+    if target.endpoint.is_none() || (is_expensive && !state.is_private()) {
         // A disconnect does not cancel this, because a node closes a connection with many resets.
-        let mut checked = Box::pin(check_not_halted(&session)).await;
+        let mut checked = Box::pin(check_not_halted(&session.client, &session.id)).await;
         if checked.as_ref().is_err_and(Failure::needs_registration) {
             session = Box::pin(state.sessions.get(&caller, Some(&session))).await?;
-            checked = Box::pin(check_not_halted(&session)).await;
+            checked = Box::pin(check_not_halted(&session.client, &session.id)).await;
         }
         if let (Some(_), Err(failure)) = (&target.endpoint, &checked) {
             if failure.is_outage() {
@@ -240,6 +254,8 @@ async fn forward<'a>(
         is_denied: false,
         client_delay: Duration::ZERO,
         conversation: Conversation::default(),
+        background: None,
+        warnings: Vec::new(),
     };
     state
         .totals
@@ -251,6 +267,48 @@ async fn forward<'a>(
         Err(_) => {}
     }
     result
+}
+
+/// Takes an SDK's header from a request, and adapts the request to `haltgate run`.
+fn read_sdk_header(state: &State, head: &mut Parts) -> Result<Option<SdkHeader>, Failure> {
+    let Some(mut sdk) = SdkHeader::take(&mut head.headers)? else {
+        return Ok(None);
+    };
+    // A run's proxy is the client's HTTP proxy, and must not send the request to itself.
+    sdk.http_proxy
+        .take_if(|url| has_same_origin(url, &format!("http://{}", state.config.listen)));
+    // The run's session does not have the tags of the SDK's session.
+    if !sdk.tags.is_empty() && (state.is_single_run || passes_through_run(&sdk)) {
+        let mut tags =
+            parse_tags_header(head.headers.get_all(TAGS_HEADER)).map_err(Failure::invalid_request)?;
+        tags.extend(sdk.tags.clone());
+        let pairs = Vec::from_iter(tags.iter().map(|(name, value)| format!("{name}={value}")));
+        let value = HeaderValue::try_from(pairs.join(",")).map_err(Failure::invalid_request)?;
+        head.headers.insert(TAGS_HEADER, value);
+    }
+    Ok(Some(sdk))
+}
+
+/// Moves a caller into the session of the single run. The budget of an SDK's session still applies.
+async fn join_run(state: &State, caller: &mut Caller) -> Result<(), Failure> {
+    caller.handles_approvals = false;
+    let Some(id) = &caller.sdk_session else {
+        if caller.subagent.is_empty() {
+            caller.subagent = caller.run.clone().unwrap_or_default();
+        }
+        return Ok(());
+    };
+    let is_accessible = match check_not_halted(&state.client, id).await {
+        Err(failure) if failure.needs_registration() => false,
+        checked => checked.map(|()| true)?,
+    };
+    if is_accessible && state.relay.is_none() {
+        caller.enclosing_sessions.insert(0, id.clone());
+    } else {
+        state.totals.record_warning(OTHER_CREDENTIAL_WARNING);
+        (caller.sdk_session, caller.enclosing_sessions) = (None, Vec::new());
+    }
+    Ok(())
 }
 
 /// Relays a request of a single run, and adds its outcome to the totals. `model_host` is the host
@@ -291,14 +349,15 @@ async fn forward_to_central_proxy(
 
 /// Reads the upstream, the target and the key in a request's path, and selects the error format of
 /// `reply`.
-fn route<'a, 'h>(
-    state: &'a State,
+async fn route<'h>(
+    state: &State,
     head: &'h Parts,
+    sdk: Option<&SdkHeader>,
     reply: &mut Reply,
-) -> Result<(&'a Forwarder, Target, Option<&'h str>), Failure> {
+) -> Result<(Arc<Forwarder>, Target, Option<&'h str>), Failure> {
     let (prefix, rest) = target::split_segment(head.uri.path());
     let path_key = Some(prefix).filter(|prefix| prefix.starts_with("hg_") || is_jwt(prefix));
-    let has_prefix = state.is_single_run() || path_key.is_some();
+    let has_prefix = state.is_private() || path_key.is_some();
     let path = if has_prefix { rest } else { head.uri.path() };
     reply.family = target::client_family(&state.config.upstreams, path, &head.headers);
     if state
@@ -309,8 +368,20 @@ fn route<'a, 'h>(
             "This Haltgate proxy serves only one run. Use the base URL that `haltgate run` has set.";
         return Err(Failure::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message));
     }
-    let (index, rest) = target::select_upstream(&state.config.upstreams, path, reply.family)?;
-    let forwarder = state.forwarders.get(index).ok_or_else(Failure::internal)?;
+    let (forwarder, rest) = if let Some(sdk) = sdk
+        && let Some(origin) = &sdk.upstream
+    {
+        let origin = Url::parse(origin).map_err(|_| Failure::invalid_request("its upstream is not a URL"))?;
+        if state.is_private() {
+            let (forwarder, target) = Box::pin(state.sdk_upstreams.route(sdk, (&origin, path), head)).await?;
+            return Ok((forwarder, target, None));
+        }
+        let session = Box::pin(state.sessions.get(&Caller::from_sdk(sdk, head)?, None)).await?;
+        configured_upstream(state, &session.organization.id, &origin, path)?
+    } else {
+        let (index, rest) = target::select_upstream(&state.config.upstreams, path, reply.family)?;
+        (state.forwarders.get(index).ok_or_else(Failure::internal)?, rest)
+    };
     let isolates_objects = state.config.isolates_objects(&forwarder.upstream);
     let target = Target::find(
         (&forwarder.upstream, &forwarder.base_url),
@@ -318,17 +389,38 @@ fn route<'a, 'h>(
         head,
         isolates_objects,
     )?;
-    Ok((forwarder, target, path_key))
+    Ok((Arc::clone(forwarder), target, path_key))
+}
+
+/// Returns the organization's upstream whose base URL matches the most of a URL, and the rest of the path.
+fn configured_upstream<'a>(
+    state: &'a State,
+    organization: &str,
+    origin: &Url,
+    path: &'a str,
+) -> Result<(&'a Arc<Forwarder>, &'a str), Failure> {
+    let matches = state.forwarders.iter().filter_map(|forwarder| {
+        let rest = path.strip_prefix(forwarder.base_url.path().trim_end_matches('/'))?;
+        let is_match = forwarder.base_url.origin() == origin.origin() && rest.starts_with('/');
+        (is_match && forwarder.upstream.serves(organization)).then_some((forwarder, rest))
+    });
+    matches.min_by_key(|(_, rest)| rest.len()).ok_or_else(|| {
+        let message = format!(
+            "The Haltgate proxy has no upstream for {}{path}. Ask its operator to add one, or unset HALTGATE_PROXY_URL.",
+            origin.origin().ascii_serialization()
+        );
+        Failure::new(StatusCode::FORBIDDEN, "upstream_not_allowed", message)
+    })
 }
 
 /// Fails if the session is halted. This also checks the key again, because the session may come from
 /// the cache.
-async fn check_not_halted(session: &Session) -> Result<(), Failure> {
+async fn check_not_halted(client: &Client, session_id: &str) -> Result<(), Failure> {
     let heartbeat = sp::Heartbeat {
-        session_id: session.id.clone(),
+        session_id: session_id.to_owned(),
         ..sp::Heartbeat::default()
     };
-    let status = session.client.heartbeat(&heartbeat).await?;
+    let status = client.heartbeat(&heartbeat).await?;
     if status.halted {
         return Err(Failure::stopped("run_halted", &status.halt_reason));
     }

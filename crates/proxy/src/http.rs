@@ -3,8 +3,8 @@
 pub mod compression;
 pub mod credential;
 pub mod forwarder;
-pub mod hook_suffix;
 pub mod inbound;
 pub mod reply;
+pub mod sdk_header;
 pub mod target;
 pub mod workload_token;

@@ -39,7 +39,7 @@ pub struct Interceptor {
 
 /// A provider's host, as both an upstream and a TLS server.
 pub struct InterceptedHost {
-    pub forwarder: Forwarder,
+    pub forwarder: Arc<Forwarder>,
     pub tls: Arc<ServerConfig>,
 }
 
@@ -83,7 +83,7 @@ impl Interceptor {
         upstream.join_run(&self.fixed_prices);
         let forwarder = Box::pin(Forwarder::new(upstream, true)).await;
         let host = Arc::new(InterceptedHost {
-            forwarder: forwarder.map_err(|_| Failure::internal())?,
+            forwarder: Arc::new(forwarder.map_err(|_| Failure::internal())?),
             tls: Arc::new(self.tls_config(name).ok_or_else(Failure::internal)?),
         });
         if hosts.len() >= HOSTS_MAX {

@@ -2,8 +2,9 @@
 //!
 //! Every path through this module that has obtained a hold reports exactly one outcome for it.
 //!
-//! Once the provider has a request, the proxy reads the response to its end even if the client
-//! disconnects, because only the provider's usage is certain to match the bill.
+//! A request is *canceled* if its client disconnects or its session ends. The proxy then closes it
+//! upstream and charges an estimate. If the provider bills the whole answer anyway, the proxy instead
+//! reads that answer in the background, and charges its usage.
 //!
 //! A request for a verdict is never canceled, because the hold of an ALLOW that nobody receives
 //! would be charged when it expires.
@@ -22,12 +23,12 @@ use haltgate_model_api::{
     Api, ESTIMATE_WARNING, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter,
     TIMEOUT_STATUSES, ToolCall, ToolVerdict, WHOLE_LIMIT_WARNING,
 };
-use haltgate_protocol::attribution::TAGS_MAX;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::capacity::ResponseMemory;
 use crate::cluster::conversation::Conversation;
@@ -42,6 +43,7 @@ use crate::http::forwarder::{Forwarder, PendingBody};
 use crate::http::inbound::{Caller, RequestBody};
 use crate::http::reply::Reply;
 use crate::http::target::Target;
+use crate::sdk_upstreams::PROXY_URL_VARIABLE;
 use crate::state::State;
 use crate::telemetry::spans::Span;
 
@@ -60,6 +62,10 @@ const SLOW_CLIENT_DELAY: Duration = Duration::from_secs(2);
 const ADDED_RESULTS_MAX: usize = 32;
 /// The most times that the proxy lowers an output limit that it has added and the provider rejects.
 const LOWERED_LIMITS_MAX: usize = 3;
+const HOLD_HEADER: &str = "x-haltgate-hold";
+const SECOND_PROXY_WARNING: &str = "a model client's base URL is a Haltgate proxy, which also charges its \
+    requests; if the program uses the same cluster, set HALTGATE_PROXY_URL to that proxy's URL, so that \
+    they are charged once";
 
 /// A metered request.
 pub struct ModelCall<'a> {
@@ -80,6 +86,10 @@ pub struct ModelCall<'a> {
     /// The total time for which the proxy has waited for the client to read.
     pub client_delay: Duration,
     pub conversation: Conversation,
+    /// Set while a canceled request continues in the background.
+    pub background: Option<TaskTrackerToken>,
+    /// The warnings about this request that an SDK logs.
+    pub warnings: Vec<String>,
 }
 
 impl<'a> ModelCall<'a> {
@@ -117,10 +127,17 @@ impl<'a> ModelCall<'a> {
             organization.check_stored_objects(&upstream.name, &request.stored_objects)?;
         }
         let hold = Box::pin(self.reserve(session, &mut request)).await?;
-        for model in &request.other_models {
+        // Under `haltgate run`, the hold is in the run's session, but the SDK's must also allow the model.
+        let sdk_session = self
+            .caller
+            .sdk_session
+            .iter()
+            .filter(|id| **id != hold.session.id);
+        let checks = request.other_models.iter().map(|model| (&hold.session.id, model));
+        for (id, model) in Vec::from_iter(checks.chain(sdk_session.map(|id| (id, &request.model)))) {
             let provider = request.provider.price_provider();
             if let Err(failure) =
-                verdicts::check_model(&hold.session, model, provider, self.tags.clone()).await
+                verdicts::check_model(&hold.session.client, id, model, provider, self.tags.clone()).await
             {
                 self.release(&hold).await;
                 return Err(failure);
@@ -143,10 +160,16 @@ impl<'a> ModelCall<'a> {
                 return Err(failure);
             }
         }
-        let Some(response) = Box::pin(self.forward(&hold, &request, (head, body))).await? else {
+        let Some(mut response) = Box::pin(self.forward(&hold, &request, (head, body))).await? else {
             return Ok(());
         };
 
+        if self.caller.sdk_session.is_some()
+            && response.headers().contains_key(HOLD_HEADER)
+            && std::env::var_os(PROXY_URL_VARIABLE).is_none()
+        {
+            self.warn_once(SECOND_PROXY_WARNING);
+        }
         let content_type = response
             .headers()
             .get(CONTENT_TYPE)
@@ -155,16 +178,34 @@ impl<'a> ModelCall<'a> {
         let mut filter = self.new_filter(&hold, &request, is_event_stream);
         self.describe_hold(&hold, &request);
         let mut memory = self.state.response_memory(&hold.session);
-        let relay = Box::pin(relay(
-            self.forwarder,
-            response,
-            is_event_stream,
-            &mut self.client_delay,
-            &mut filter,
-            &mut memory,
-            self.reply,
-        ));
-        let relayed = renewing(&hold, self.interrupts.guard_without_client(relay)).await;
+        let relayed = loop {
+            let relay = Box::pin(relay(
+                self.forwarder,
+                &mut response,
+                is_event_stream,
+                &mut self.client_delay,
+                &mut filter,
+                &mut memory,
+                self.reply,
+            ));
+            match renewing(&hold, self.interrupts.guard(relay)).await {
+                Err(failure)
+                    if self.is_billed_anyway(&failure, is_event_stream && filter.is_generating()) =>
+                {
+                    self.continue_in_background(
+                        &failure,
+                        filter.error_event(&failure.code, &failure.message),
+                    );
+                }
+                relayed => break relayed,
+            }
+        };
+        if filter.is_complete() {
+            let drain = async move { while let Ok(Some(_)) = response.chunk().await {} };
+            tokio::spawn(timeout(DRAIN_TIMEOUT, drain));
+        } else {
+            drop(response);
+        }
         if isolates_objects {
             organization.add_stored_objects(&upstream.name, filter.stored_objects());
         }
@@ -175,6 +216,9 @@ impl<'a> ModelCall<'a> {
         self.conversation.record_response(&filter);
         // The client's next request must see the new balance, so this precedes the last byte.
         self.settle(&hold, &filter, None).await;
+        if self.background.is_some() {
+            return Err(interrupts::disconnected());
+        }
         Box::pin(self.deliver(&hold.session, filter, memory, &calls)).await
     }
 
@@ -229,9 +273,9 @@ impl<'a> ModelCall<'a> {
         body.parse(threads, parse).await?.map_err(|error| match error {
             InvalidRequest::Unsupported(reason) => {
                 let hint = upstream.fixed_price_hint(&self.target.path);
-                Failure::invalid_request(format_args!(
-                    "it cannot be metered, because {reason}. Alternatively, {hint}"
-                ))
+                let message =
+                    format!("This request cannot be metered, because {reason}. Alternatively, {hint}.");
+                Failure::new(StatusCode::BAD_REQUEST, "not_metered", message)
             }
             other => Failure::invalid_request(other),
         })
@@ -240,15 +284,11 @@ impl<'a> ModelCall<'a> {
     /// Reports the tool results in a request, and then obtains its hold.
     async fn reserve(&mut self, session: Arc<Session>, request: &mut Request) -> Result<Hold, Failure> {
         let state = self.state;
-        self.conversation = Conversation::new(self.caller, state.is_single_run(), request);
+        self.conversation = Conversation::new(self.caller, state.is_single_run, request);
         if let Some(end_user) = &request.end_user {
             self.tags
                 .entry("end_user".to_owned())
                 .or_insert_with(|| end_user.to_string());
-        }
-        if self.tools_without_hook(&session).is_some() {
-            self.tags
-                .insert("haltgate_hooks".to_owned(), "trusted".to_owned());
         }
         let results = std::mem::take(&mut request.tool_results);
         if state.config.check_tool_calls {
@@ -310,26 +350,7 @@ impl<'a> ModelCall<'a> {
                 && lowered_limits < LOWERED_LIMITS_MAX;
             let may_resend = request.can_edit_body() && (may_add_result || may_lower_limit);
             let copy = may_resend.then(|| (head.clone(), body.clone()));
-            let pending = PendingBody::new(body);
-            let is_wanted = self.interrupts.check();
-            let send = async {
-                is_wanted?;
-                self.forwarder
-                    .send(head, self.target, &pending, &self.signature)
-                    .await
-            };
-            let response = match renewing(hold, self.interrupts.guard_without_client(Box::pin(send))).await {
-                Ok(response) => response,
-                Err(failure) if pending.withdraw() => {
-                    self.release(hold).await;
-                    return Err(failure);
-                }
-                Err(failure) => {
-                    let filter = self.new_filter(hold, request, request.is_streamed);
-                    return Err(self.abort(hold, &filter, failure).await);
-                }
-            };
-            drop(pending);
+            let response = Box::pin(self.send(hold, request, (head, body))).await?;
             self.forwarder.copy_head(&response, self.reply);
             self.reply.describe_balance(hold.balance.as_deref());
             if response.status().is_success() {
@@ -340,7 +361,7 @@ impl<'a> ModelCall<'a> {
             let error = renewing(hold, self.interrupts.guard(read)).await;
             let is_invalid =
                 [StatusCode::BAD_REQUEST, StatusCode::UNPROCESSABLE_ENTITY].contains(&self.reply.status);
-            if let (true, Ok(error), Some(copy)) = (is_invalid, &error, copy) {
+            if let (true, Ok(error), Some(copy)) = (is_invalid && self.background.is_none(), &error, copy) {
                 (head, body) = copy;
                 let threads = &hold.session.organization.parsers;
                 let limit = request.limit_after_error(grant.max_output_tokens, error);
@@ -379,6 +400,45 @@ impl<'a> ModelCall<'a> {
         }
     }
 
+    /// Sends a request once, and waits for the head of the response. If that fails, it settles the hold.
+    async fn send(
+        &mut self,
+        hold: &Hold,
+        request: &Request,
+        (head, body): (Parts, RequestBody),
+    ) -> Result<reqwest::Response, Failure> {
+        let (pending, signature) = (PendingBody::new(body), self.signature.clone());
+        let mut sending = Box::pin(self.forwarder.send(head, self.target, &pending, &signature));
+        loop {
+            match renewing(hold, self.interrupts.guard(&mut sending)).await {
+                Ok(response) => return Ok(response),
+                Err(failure) if pending.withdraw() => {
+                    self.release(hold).await;
+                    return Err(failure);
+                }
+                Err(failure) if self.is_billed_anyway(&failure, request.is_streamed) => {
+                    self.continue_in_background(&failure, Bytes::new());
+                }
+                Err(failure) => {
+                    let filter = self.new_filter(hold, request, request.is_streamed);
+                    return Err(self.abort(hold, &filter, failure).await);
+                }
+            }
+        }
+    }
+
+    /// Returns whether `failure` is a cancellation that does not lower the provider's bill.
+    fn is_billed_anyway(&self, failure: &Failure, is_unfinished_stream: bool) -> bool {
+        failure.ended_by == EndedBy::Cancellation
+            && (!is_unfinished_stream || self.forwarder.upstream.provider.bills_canceled_streams)
+    }
+
+    fn continue_in_background(&mut self, failure: &Failure, error_event: Bytes) {
+        self.reply.cut(failure, error_event);
+        self.interrupts.ignore_cancellation();
+        self.background = Some(self.state.background_requests.token());
+    }
+
     /// Adds the headers that describe the hold. They also tell an SDK that the request is charged.
     fn describe_hold(&mut self, hold: &Hold, request: &Request) {
         let is_bound =
@@ -389,7 +449,30 @@ impl<'a> ModelCall<'a> {
             "x-haltgate-max-output-tokens",
             hold.grant.max_output_tokens.into(),
         );
-        headers.insert("x-haltgate-hold", HeaderValue::from_static(kind));
+        headers.insert(HOLD_HEADER, HeaderValue::from_static(kind));
+        if !self.reply.is_for_sdk {
+            return;
+        }
+        if let Some(limit) = hold.lowered_limit() {
+            headers.insert("x-haltgate-lowered-limit", limit.into());
+        }
+        if hold.has_fallback_price && !request.provider.states_cost() {
+            self.warnings.push(format!(
+                "{} is not in the price table for this provider, so Haltgate charges the fallback price, \
+                 which is deliberately high, unless the response names another model; to set its price, add \
+                 it to prices.model_prices in the guard file of init() or in the cluster's guard",
+                request.model.escape_default()
+            ));
+        }
+        // Some warnings about earlier calls arose after their headers had been sent.
+        if self.state.is_private() {
+            self.warnings.extend(self.state.totals.get().warnings);
+        }
+        if !self.warnings.is_empty()
+            && let Ok(value) = HeaderValue::try_from(serde_json::json!(self.warnings).to_string())
+        {
+            headers.insert("x-haltgate-warnings", value);
+        }
     }
 
     fn new_filter(&self, hold: &Hold, request: &Request, is_event_stream: bool) -> ResponseFilter {
@@ -402,18 +485,6 @@ impl<'a> ModelCall<'a> {
         )
     }
 
-    /// Returns the tools that still need a verdict, if the proxy leaves the others to the client's
-    /// hooks. It does that only if there is room for the tag that records it.
-    fn tools_without_hook(&self, session: &Session) -> Option<&'a Vec<String>> {
-        let (state, caller) = (self.state, self.caller);
-        // A single run knows which hooks are active.
-        let is_trusted = state.config.trust_hooks && session.has_personal_key && !state.is_single_run();
-        caller
-            .tools_without_hook
-            .as_ref()
-            .filter(|_| is_trusted && caller.tags.len() < TAGS_MAX)
-    }
-
     /// Obtains the verdicts for the tool calls of a complete response, and sends the rest of it.
     async fn deliver(
         &mut self,
@@ -424,10 +495,8 @@ impl<'a> ModelCall<'a> {
     ) -> Result<(), Failure> {
         let (state, tool_calls, mut allowed) = (self.state, self.tool_calls(session), Vec::new());
         let delegation = state.delegation.as_ref().zip(self.headers.as_ref());
-        let exceptions = self.tools_without_hook(session);
         let is_delegated = move |call: &ToolCall| {
-            exceptions.is_some_and(|tools| !tools.contains(&call.name))
-                || delegation.is_some_and(|(has_hook, headers)| has_hook(headers, &call.name))
+            delegation.is_some_and(|(has_hook, headers)| has_hook(headers, &call.name))
         };
         let check = check_tool_calls(
             state,
@@ -487,11 +556,11 @@ impl<'a> ModelCall<'a> {
         filter: &ResponseFilter,
         failure: Option<&Failure>,
     ) -> impl Future<Output = ()> + use<> {
-        // The command of a single run can shut the proxy down by exiting.
-        let has_exited = self.state.is_single_run() && self.state.shutdown_deadline.is_cancelled();
-        let ended_by = match has_exited || self.client_delay >= SLOW_CLIENT_DELAY {
-            true => EndedBy::Caller,
-            false => failure.map_or(EndedBy::Provider, |failure| failure.ended_by),
+        let ended_by = match failure.map_or(EndedBy::Provider, |failure| failure.ended_by) {
+            EndedBy::Provider | EndedBy::Interruption if self.client_delay >= SLOW_CLIENT_DELAY => {
+                EndedBy::Caller
+            }
+            ended_by => ended_by,
         };
         let usage = filter.usage(hold.age(), ended_by, hold.context_window);
         self.span.record_usage(&usage);
@@ -503,7 +572,11 @@ impl<'a> ModelCall<'a> {
         } else if usage.is_estimated && usage.output_tokens > 0 {
             self.warn_once(ESTIMATE_WARNING);
         }
-        if hold.has_shortened(&usage) {
+        if !usage.is_estimated
+            && hold
+                .lowered_limit()
+                .is_some_and(|limit| usage.output_tokens >= limit)
+        {
             self.state.totals.record_shortened();
         }
         let mut report = hold.used(&usage, failure.is_none());
@@ -533,7 +606,8 @@ impl<'a> ModelCall<'a> {
             .send_then(&hold.session.settlement_client, report, record)
     }
 
-    fn warn_once(&self, warning: &'static str) {
+    fn warn_once(&mut self, warning: &'static str) {
+        self.warnings.push(warning.to_owned());
         if self.state.totals.record_warning(warning) {
             tracing::warn!(upstream = self.forwarder.upstream.name, "{warning}");
         }
@@ -554,6 +628,7 @@ impl<'a> ModelCall<'a> {
             delivered: &self.state.delivered_calls,
             reporter: &self.state.reporter,
             session,
+            enclosing_sessions: &self.caller.enclosing_sessions,
             subagent: &self.caller.subagent,
             tags: self.tags.clone(),
             conversation: self.conversation.clone(),
@@ -574,7 +649,7 @@ async fn renewing<T>(hold: &Hold, work: impl Future<Output = T>) -> T {
 /// Passes a response to the client as far as the filter permits, and returns its tool calls.
 async fn relay(
     forwarder: &Forwarder,
-    mut response: reqwest::Response,
+    response: &mut reqwest::Response,
     is_event_stream: bool,
     client_delay: &mut Duration,
     filter: &mut ResponseFilter,
@@ -614,8 +689,6 @@ async fn relay(
             last_write = Instant::now();
         }
         if filter.is_complete() {
-            let drain = async move { while let Ok(Some(_)) = response.chunk().await {} };
-            tokio::spawn(timeout(DRAIN_TIMEOUT, drain));
             break;
         }
     }

@@ -30,10 +30,7 @@ pub struct Relay {
     url: Url,
     client: reqwest::Client,
     credential: Arc<dyn TokenSource>,
-    hook_suffix: HookSuffixSource,
 }
-
-type HookSuffixSource = Arc<dyn Fn(&hyper::HeaderMap) -> Option<String> + Send + Sync>;
 
 impl std::fmt::Debug for Relay {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -59,18 +56,7 @@ impl Relay {
             url,
             client,
             credential,
-            hook_suffix: Arc::new(|_| None),
         })
-    }
-
-    /// Appends the [suffix](crate::hook_suffix) that `source` returns for a request's headers to the key.
-    #[must_use]
-    pub fn with_hook_suffix(
-        mut self,
-        source: impl Fn(&hyper::HeaderMap) -> Option<String> + Send + Sync + 'static,
-    ) -> Self {
-        self.hook_suffix = Arc::new(source);
-        self
     }
 
     /// Starts to serve requests in the background, and returns the address that it listens on.
@@ -161,8 +147,7 @@ impl Relay {
         }
         url.set_query(head.uri.query());
         let token = self.credential.token(None).await?;
-        let suffix = (self.hook_suffix)(&head.headers).unwrap_or_default();
-        let credential = HeaderValue::try_from(format!("{token}{suffix}"));
+        let credential = HeaderValue::from_str(&token);
         let mut credential =
             credential.map_err(|_| Failure::invalid_request("the relay's key has invalid characters"))?;
         credential.set_sensitive(true);

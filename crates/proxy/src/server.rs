@@ -1,7 +1,8 @@
 //! The listener, its connections and the graceful shutdown.
 
+#![expect(missing_debug_implementations, reason = "these types contain secrets")]
+
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
@@ -27,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::cluster::sessions::SingleRun;
-use crate::config::{ACCEPT_RETRY_DELAY, Config, Secret, StartError};
+use crate::config::{ACCEPT_RETRY_DELAY, Config, StartError};
 use crate::failure::Failure;
 use crate::forward_proxy::{self, Peer, Upgrade, UpgradeSlot};
 use crate::http::reply::{Body, Cut, Reply};
@@ -35,7 +37,7 @@ use crate::http::{inbound, target};
 use crate::interception::{InterceptedHost, PROXY_USER};
 use crate::state::State;
 use crate::telemetry::metrics::Labels;
-use crate::telemetry::totals::TotalsHandle;
+use crate::telemetry::totals::Totals;
 
 /// The number of connections beyond the limit that are accepted in order to be refused.
 const REFUSALS_MAX: usize = 128;
@@ -52,36 +54,38 @@ const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const BUFFER_BYTES_MAX: usize = 32 << 10;
 /// How long connections may take to send the error events at the end of a shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a program's exit waits for charges that are expected soon.
+const EXIT_WAIT_MAX: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A proxy that is listening. It accepts connections once [`Proxy::serve`] runs.
 pub struct Proxy {
     listener: TcpListener,
-    address: SocketAddr,
     tls: Option<TlsAcceptor>,
-    path_secret: Option<Secret>,
     state: Arc<State>,
 }
 
+/// The URLs at which a program reaches a private proxy. They contain its secret.
+#[derive(Serialize, Deserialize)]
+pub struct ProxyUrls {
+    /// The URL for the SDKs, which is also the prefix of the base URLs.
+    pub proxy_url: String,
+    /// The value for a base URL variable, such as `PROXY_URL/openai/v1`, by the upstream's name.
+    pub base_urls: BTreeMap<String, String>,
+    /// Set if the proxy [intercepts](SingleRun::intercepts).
+    pub https_proxy: Option<HttpsProxy>,
+}
+
+/// Observes and ends the requests of a proxy that is serving.
+pub struct ProxyHandle(Arc<State>);
+
 /// What a command needs in order to use the proxy of a single run as its HTTPS proxy.
+#[derive(Serialize, Deserialize)]
 pub struct HttpsProxy {
     /// The URL, which contains the credentials of the run.
     pub url: String,
     /// The certificate of the CA for the intercepted hosts, in PEM format.
     pub ca_certificate: String,
-}
-
-impl fmt::Debug for HttpsProxy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HttpsProxy").finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Proxy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Proxy")
-            .field("address", &self.address)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Proxy {
@@ -92,64 +96,48 @@ impl Proxy {
     /// Fails if a setting is invalid, cloud credentials are missing, or the address is not
     /// available.
     pub async fn bind(
-        config: Config,
+        mut config: Config,
         client: Client,
         single_run: Option<SingleRun>,
     ) -> Result<Self, StartError> {
         let tls = config.tls.as_ref().map(crate::tls::acceptor).transpose()?;
-        let path_secret = single_run.as_ref().map(|run| Secret::new(&run.path_secret));
-        let state = Arc::new(State::new(config, client, single_run).await?);
-        let requested = state.config.listen;
+        let requested = config.listen;
         let (address, listener) = listen(requested).map_err(|error| StartError::Listen(requested, error))?;
-        Ok(Self {
-            listener,
-            address,
-            tls,
-            path_secret,
-            state,
-        })
+        config.listen = address;
+        let state = Arc::new(Box::pin(State::new(config, client, single_run)).await?);
+        Ok(Self { listener, tls, state })
     }
 
     /// Returns the scheme and the address, such as `http://127.0.0.1:4000`.
     pub fn origin(&self) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}", self.address)
+        format!("{scheme}://{}", self.state.config.listen)
     }
 
-    /// Returns the value for an SDK's base URL variable, such as `http://127.0.0.1:4000/openai/v1`.
-    pub fn base_url(&self, upstream: &str) -> String {
-        let secret = self.path_secret.as_ref();
-        let prefix = secret
-            .map(|secret| format!("/{}", secret.expose()))
-            .unwrap_or_default();
-        let mut upstreams = self.state.config.upstreams.iter();
-        // Azure's clients append `/openai/...` to the base URL, so a cloud's URL has no `/v1`.
-        let has_version = upstreams.any(|other| {
-            other.name == upstream && other.family == Family::OpenAi && other.provider.cloud.is_none()
+    /// Returns the URLs of a private proxy.
+    pub fn urls(&self) -> ProxyUrls {
+        let config = &self.state.config;
+        let secret = config.path_secret.as_ref().map_or("", |secret| secret.expose());
+        let proxy_url = format!("{}/{secret}", self.origin());
+        let base_urls = config.upstreams.iter().map(|upstream| {
+            // Azure's clients append `/openai/...` to the base URL, so a cloud's URL has no `/v1`.
+            let has_version = upstream.family == Family::OpenAi && upstream.provider.cloud.is_none();
+            let (name, version) = (&upstream.name, if has_version { "/v1" } else { "" });
+            (name.clone(), format!("{proxy_url}/{name}{version}"))
         });
-        let version = if has_version { "/v1" } else { "" };
-        format!("{}{prefix}/{upstream}{version}", self.origin())
+        ProxyUrls {
+            base_urls: base_urls.collect(),
+            https_proxy: self.state.interceptor.as_ref().map(|interceptor| HttpsProxy {
+                url: format!("http://{PROXY_USER}:{secret}@{}", config.listen),
+                ca_certificate: interceptor.authority.certificate.clone(),
+            }),
+            proxy_url,
+        }
     }
 
-    /// Returns the settings for using this proxy as an HTTPS proxy, if it
-    /// [intercepts](SingleRun::intercepts).
-    pub fn https_proxy(&self) -> Option<HttpsProxy> {
-        let (interceptor, secret) = (self.state.interceptor.as_ref()?, self.path_secret.as_ref()?);
-        Some(HttpsProxy {
-            url: format!("http://{PROXY_USER}:{}@{}", secret.expose(), self.address),
-            ca_certificate: interceptor.authority.certificate.clone(),
-        })
-    }
-
-    /// Returns a handle to the totals of all requests.
-    pub fn totals(&self) -> TotalsHandle {
-        self.state.totals.clone()
-    }
-
-    /// Returns a function that cuts the open requests of a shutdown without further waiting.
-    pub fn cut_requests(&self) -> impl FnOnce() + Send + use<> {
-        let deadline = self.state.shutdown_deadline.clone();
-        move || deadline.cancel()
+    /// Returns a handle that remains valid while the proxy serves, and afterward.
+    pub fn handle(&self) -> ProxyHandle {
+        ProxyHandle(Arc::clone(&self.state))
     }
 
     /// Serves requests. Returns after `shutdown` has completed, open requests have ended or been
@@ -226,6 +214,46 @@ impl Proxy {
     }
 }
 
+impl ProxyHandle {
+    /// Returns the totals of all requests so far.
+    pub fn totals(&self) -> Totals {
+        self.0.totals.get()
+    }
+
+    /// Returns the totals for a program that is exiting, with the number of open requests. It waits
+    /// briefly for the charges of closed streams, but not for the requests in the background.
+    pub async fn totals_at_exit(&self) -> Totals {
+        let is_settled = || self.0.tasks.len() <= self.0.background_requests.len();
+        let _ = timeout(EXIT_WAIT_MAX, wait_until(is_settled)).await;
+        Totals {
+            open_requests: Some(self.0.tasks.len()),
+            ..self.totals()
+        }
+    }
+
+    /// Waits until all requests have ended and been charged. It cuts them if `interrupt` completes or
+    /// the shutdown timeout passes first.
+    pub async fn drain(&self, interrupt: impl Future) {
+        let is_idle = || self.0.tasks.is_empty();
+        tokio::select! {
+            () = wait_until(is_idle) => {}
+            _ = timeout(self.0.config.shutdown_timeout, interrupt) => self.cut_requests(),
+        }
+        wait_until(is_idle).await;
+    }
+
+    /// Cuts the open requests and all later ones.
+    pub fn cut_requests(&self) {
+        self.0.shutdown_deadline.cancel();
+    }
+}
+
+async fn wait_until(condition: impl Fn() -> bool) {
+    while !condition() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Binds `address`. On a host without IPv6, `[::]` means all IPv4 addresses.
 fn listen(address: SocketAddr) -> std::io::Result<(SocketAddr, TcpListener)> {
     let socket = match address {
@@ -253,7 +281,7 @@ async fn refuse(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>) 
         async move {
             let ((mut reply, response), (head, body)) = (Reply::new(), request.into_parts());
             // A failed liveness check would restart a proxy that is only busy.
-            if state.is_single_run() || !crate::handler::serve_probe(&state, &head, &mut reply).await {
+            if state.is_private() || !crate::handler::serve_probe(&state, &head, &mut reply).await {
                 let failure = Failure::overloaded("connections");
                 reply.family = target::client_family(&state.config.upstreams, head.uri.path(), &head.headers);
                 reply.fail(&failure);

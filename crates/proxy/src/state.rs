@@ -1,5 +1,7 @@
 //! The state that all requests of a proxy share. None of it must survive a restart.
 
+use std::sync::Arc;
+
 use haltgate_client::Client;
 use haltgate_decision::Digest;
 use tokio_util::sync::CancellationToken;
@@ -15,6 +17,7 @@ use crate::http::forwarder::Forwarder;
 use crate::http::inbound::BODY_MEMORY_BYTES;
 use crate::interception::Interceptor;
 use crate::relay::Relay;
+use crate::sdk_upstreams::SdkUpstreams;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::spans::Spans;
 use crate::telemetry::totals::TotalsHandle;
@@ -23,10 +26,12 @@ pub struct State {
     pub config: Config,
     pub client: Client,
     /// One forwarder for each upstream, in the order of the configuration.
-    pub forwarders: Vec<Forwarder>,
-    /// The digest of the path secret of a single run. Comparing digests reveals nothing about the
+    pub forwarders: Vec<Arc<Forwarder>>,
+    /// The digest of the path secret of a private proxy. Comparing digests reveals nothing about the
     /// secret through timing.
     pub path_secret: Option<Digest>,
+    pub is_single_run: bool,
+    pub sdk_upstreams: SdkUpstreams,
     /// The project directory of a single run, or empty.
     pub project_dir: String,
     pub delegation: Option<Delegation>,
@@ -45,6 +50,8 @@ pub struct State {
     pub totals: TotalsHandle,
     /// The requests and reports that a shutdown waits for.
     pub tasks: TaskTracker,
+    /// Counts the tasks that read the answer to a canceled request.
+    pub background_requests: TaskTracker,
     /// Canceled when the requests that are still open during a shutdown must be cut.
     pub shutdown_deadline: CancellationToken,
 }
@@ -60,8 +67,8 @@ impl State {
             for upstream in &mut config.upstreams {
                 upstream.join_run(&run.fixed_prices);
             }
-            if run.intercepts {
-                interceptor = Some(Interceptor::new(&run.path_secret, run.fixed_prices.clone())?);
+            if let Some(secret) = config.path_secret.as_ref().filter(|_| run.intercepts) {
+                interceptor = Some(Interceptor::new(secret.expose(), run.fixed_prices.clone())?);
             }
         }
         config.validate()?;
@@ -70,14 +77,26 @@ impl State {
         let (tasks, shutdown_deadline) = (TaskTracker::new(), CancellationToken::new());
         let mut forwarders = Vec::new();
         for upstream in &config.upstreams {
-            forwarders.push(Box::pin(Forwarder::new(upstream.clone(), single_run.is_some())).await?);
+            forwarders.push(
+                Box::pin(Forwarder::new(upstream.clone(), single_run.is_some()))
+                    .await?
+                    .into(),
+            );
         }
         Ok(Self {
             forwarders,
             interceptor,
-            path_secret: single_run
+            path_secret: config
+                .path_secret
                 .as_ref()
-                .map(|run| Digest::sha256(run.path_secret.as_bytes())),
+                .map(|secret| Digest::sha256(secret.expose().as_bytes())),
+            is_single_run: single_run.is_some(),
+            sdk_upstreams: SdkUpstreams::new(
+                single_run
+                    .iter()
+                    .flat_map(|run| run.fixed_prices.clone())
+                    .collect(),
+            ),
             project_dir: single_run
                 .as_ref()
                 .map(|run| run.project_dir.clone())
@@ -88,7 +107,7 @@ impl State {
                 .and_then(|run| Some((run.relay.clone()?, run.registration.session_key.clone()))),
             sessions: Sessions::new(
                 client.clone(),
-                config.has_certificate,
+                &config,
                 single_run.map(|run| run.registration),
                 &metrics,
             )
@@ -108,11 +127,12 @@ impl State {
             client,
             metrics,
             tasks,
+            background_requests: TaskTracker::new(),
             shutdown_deadline,
         })
     }
 
-    pub fn is_single_run(&self) -> bool {
+    pub fn is_private(&self) -> bool {
         self.path_secret.is_some()
     }
 

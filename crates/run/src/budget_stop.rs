@@ -21,7 +21,7 @@ const REFUSALS_MIN: u64 = 3;
 
 /// Returns whether a budget has denied a call or cut a response short.
 pub fn has_stopped_work(totals: &Totals) -> bool {
-    let mut reasons = totals.denials.keys().map(|(_, reason)| reason);
+    let mut reasons = totals.denials.values().flat_map(|reasons| reasons.keys());
     totals.shortened > 0 || reasons.any(|reason| REASONS.iter().any(|own| reason.starts_with(own)))
 }
 

@@ -1,4 +1,4 @@
-//! `haltgate run`: runs a command whose model requests pass through a proxy in this process.
+//! `haltgate run`: runs a command whose model requests pass through a [`private_proxy`].
 //!
 //! The proxy puts every request into one run, which carries the budget and the rules as limits that
 //! were supplied at registration. The command receives the proxy's URLs in its environment, both as
@@ -16,13 +16,13 @@
 mod budget_stop;
 mod child;
 mod network;
+pub mod private_proxy;
 mod summary;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
 use std::fs::Permissions;
-use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
@@ -34,34 +34,28 @@ use haltgate_client::remote::{
 use haltgate_client::{Client, Credentials, attempt_token};
 use haltgate_coding_agents::base_urls::{self, Upstreams};
 use haltgate_coding_agents::launch_plan::{self, LaunchPlan};
-use haltgate_coding_agents::single_evaluation;
 use haltgate_connection::agent_connection::{
-    AgentConnection, Announcement, EnclosingRun, RunRecord, is_agent, variable,
+    AgentConnection, Announcement, EnclosingRun, RunRecord, enclosing_run, is_agent, variable,
 };
 use haltgate_decision::NanoUsd;
 use haltgate_protocol::proto::shackle::v1 as sp;
-use haltgate_proxy::{Proxy, Relay, SingleRun, StartError, Totals, TotalsHandle};
+use haltgate_proxy::{PROXY_URL_VARIABLE, Totals};
 use haltgate_terminal::{CliError, ExitStatus, output};
 use tempfile::TempDir;
 use tokio::process::Command;
-use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
 use self::budget_stop::RetryDetector;
 use self::child::Signals;
+use self::private_proxy::{ProxyProcess, RunSettings};
 use self::summary::Warnings;
 
-/// How long requests may continue after the command has exited. Only processes that it left behind
-/// can still be waiting for them.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that the last usage reports have after a signal. Users often press Ctrl+C repeatedly.
 const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The length at which the program's name is truncated in the session's metadata.
 const PROGRAM_CHARS_MAX: usize = 64;
 /// The length at which the program and the directory are truncated in the default name of a run.
 const NAME_PART_CHARS_MAX: usize = 40;
-/// How often the totals are checked while the command runs.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The options of [`run`].
 pub struct Options {
@@ -102,7 +96,7 @@ pub async fn run(options: Options) -> Result<(), CliError> {
         .budget_usd
         .map(|usd| haltgate_protocol::money::dollars("budget_usd", usd));
     let budget = budget.transpose().map_err(CliError::usage)?;
-    let mut connection = match options.local {
+    let connection = match options.local {
         true => AgentConnection::connect(None, None).await?,
         false => AgentConnection::open_for_run().await?,
     };
@@ -125,8 +119,12 @@ pub async fn run(options: Options) -> Result<(), CliError> {
     };
 
     let mut upstreams = Upstreams::new(options.intercepts);
-    let (central_url, relay) = central_proxy(&connection)?.unzip();
-    let placeholders = central_url.map(|url| upstreams.add_placeholder_keys(&url, &dir));
+    // The requests of a nested run must pass through the outer run, and not go to the central proxy.
+    let login = connection.login()?.filter(|_| enclosing_run().is_none());
+    let central_proxy_url = login.and_then(|login| login.proxy_url);
+    let placeholders = central_proxy_url
+        .as_ref()
+        .map(|url| upstreams.add_placeholder_keys(url, &dir));
     let mut redirects = base_urls::redirects(&mut upstreams, &dir);
     redirects.extend(launch_plan::agent_redirects(&mut upstreams));
     base_urls::warn_about_unmetered_variables(&upstreams, &dir);
@@ -143,64 +141,52 @@ pub async fn run(options: Options) -> Result<(), CliError> {
             }
         }
     }
-    let config = haltgate_proxy::Config {
-        listen: (Ipv4Addr::LOCALHOST, 0).into(),
-        upstreams: upstreams.into_list(),
+    let upstreams = upstreams.into_list().into_iter();
+    let prices = options.fixed_prices.into_iter();
+    let settings = RunSettings {
+        cluster: connection.cluster.clone(),
+        registration: prost::Message::encode_to_vec(&registration),
+        upstreams: upstreams
+            .map(|each| (each.name, each.provider.id.clone(), each.family, each.url))
+            .collect(),
+        central_proxy_url,
+        record: record.as_ref().map(|record| record.path().to_owned()),
         check_tool_calls: !options.no_tool_checks,
-        default_max_output_tokens: options.default_max_output_tokens,
-        shutdown_timeout: SHUTDOWN_TIMEOUT,
-        ..haltgate_proxy::Config::default()
-    };
-    let path_secret = attempt_token().replace('-', "");
-    let single_run = SingleRun {
-        path_secret: path_secret.clone(),
-        registration: registration.clone(),
-        project_dir: dir.to_str().unwrap_or_default().to_owned(),
-        delegation: record
-            .as_ref()
-            .map(|record| single_evaluation::delegation(record, dir.clone())),
         intercepts: options.intercepts,
-        fixed_prices: options.fixed_prices,
-        relay: relay.map(|relay| single_evaluation::with_hook_suffix(relay, record.as_ref())),
+        fixed_price_nanos: prices.map(|(path, price)| (path, price.nanos())).collect(),
+        default_max_output_tokens: options.default_max_output_tokens,
     };
-    let proxy = Proxy::bind(config, client.clone(), Some(single_run)).await;
-    let proxy = proxy.map_err(proxy_error)?;
+    let (mut proxy, urls) = ProxyProcess::start(settings).await?;
 
     let mut words = options.command;
-    let mut variables = Vec::from_iter(redirects.iter().map(|redirect| redirect.resolve(&proxy)));
+    let mut variables = Vec::from_iter(redirects.iter().map(|redirect| redirect.resolve(&urls)));
     variables.extend(placeholders.into_iter().flatten());
     if options.intercepts {
         network::warn_about_replaced_node_options(&program_name(&words), &dir);
     }
     let files = private_directory().map_err(temporary_files_error)?;
-    let network = network::variables(proxy.https_proxy().as_ref(), files.path(), &variable);
+    let network = network::variables(urls.https_proxy.as_ref(), files.path(), &variable);
     variables.extend(network.map_err(temporary_files_error)?);
-    variables.push((
-        base_urls::PROXY_URL_VARIABLE,
-        format!("{}/{path_secret}", proxy.origin()),
-    ));
+    variables.push((PROXY_URL_VARIABLE, urls.proxy_url.clone()));
     variables.extend(record.as_ref().map(RunRecord::variable));
     let mut warnings = Warnings::new(agent.is_some() && output::is_interactive());
     if let Some(agent) = agent {
-        agent.configure(&proxy, files.path(), &mut words, &mut variables)?;
+        agent.configure(&urls, files.path(), &mut words, &mut variables)?;
     }
-    variables.extend(others.into_iter().map(|resolve| resolve(&proxy)));
+    variables.extend(others.into_iter().map(|resolve| resolve(&urls)));
     let mut command = command(&words, variables);
 
     // Register now, so that the command does not start if its limits cannot be enforced.
     let session = client.register_request(registration.clone()).await;
     let session = session.map_err(|status| registration_error(status, is_local))?;
-    connection.keep_node_running();
-    let (totals, (stop, stopped)) = (proxy.totals(), oneshot::channel::<()>());
-    let serving = tokio::spawn(proxy.serve(async { drop(stopped.await) }));
     let mut signals = Signals::listen().map_err(CliError::failure)?;
-    let retries = watch(&totals, record.as_ref(), &mut warnings, is_local);
+    let retries = watch(&mut proxy, record.as_ref(), &mut warnings, is_local);
     let result = child::run(&mut command, &mut signals, retries).await;
     let announcements = read_record(record.as_ref());
-    drop((stop, files, record));
+    drop((files, record));
     let finish = async {
-        let _ = serving.await;
-        end_session(&client, registration, totals.get().relayed > 0).await
+        proxy.stop().await;
+        end_session(&client, registration, proxy.totals.relayed > 0).await
     };
     let interrupted = async {
         signals.next().await;
@@ -212,7 +198,7 @@ pub async fn run(options: Options) -> Result<(), CliError> {
     };
     match result {
         Ok(status) => {
-            let totals = with_hook_denials(totals.get(), announcements);
+            let totals = with_hook_denials(proxy.totals, announcements);
             warnings.about_connections(&totals);
             summary::print(
                 &totals,
@@ -247,26 +233,16 @@ pub async fn run(options: Options) -> Result<(), CliError> {
     }
 }
 
-/// Returns the URL of the proxy that the connection's login names, and a relay to it. A nested run
-/// has none, because its requests must pass through the outer run.
-fn central_proxy(connection: &AgentConnection) -> Result<Option<(String, Relay)>, CliError> {
-    if variable(base_urls::PROXY_URL_VARIABLE).is_none()
-        && let Some(login) = connection.login()?
-        && let Some(url) = &login.proxy_url
-    {
-        let relay = Relay::new(url, login.ca.as_deref(), login.agent_key_source());
-        return Ok(Some((url.clone(), relay.map_err(proxy_error)?)));
-    }
-    Ok(None)
-}
-
 /// Prints warnings as their causes occur. Returns if a non-interactive command keeps
 /// retrying after it has reached a budget.
-async fn watch(totals: &TotalsHandle, record: Option<&RunRecord>, warnings: &mut Warnings, is_local: bool) {
+async fn watch(
+    proxy: &mut ProxyProcess,
+    record: Option<&RunRecord>,
+    warnings: &mut Warnings,
+    is_local: bool,
+) {
     let (mut detector, may_end) = (RetryDetector::default(), !output::is_interactive());
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let totals = totals.get();
+    while let Some(totals) = proxy.next_totals().await.cloned() {
         warnings.about_charges(&totals, is_local);
         warnings.about_connections(&totals);
         warnings.about_unknown_hosts(&totals);
@@ -277,6 +253,8 @@ async fn watch(totals: &TotalsHandle, record: Option<&RunRecord>, warnings: &mut
             return;
         }
     }
+    output::warning("the proxy of this run has exited, so the command's requests fail; start the run again");
+    std::future::pending().await
 }
 
 fn read_record(record: Option<&RunRecord>) -> Option<EnclosingRun> {
@@ -287,7 +265,7 @@ fn read_record(record: Option<&RunRecord>) -> Option<EnclosingRun> {
 fn with_hook_denials(mut totals: Totals, run: Option<EnclosingRun>) -> Totals {
     for announcement in run.into_iter().flat_map(|run| run.announcements) {
         if let Announcement::Denial { tool, reason } = announcement {
-            *totals.denials.entry((tool, reason)).or_default() += 1;
+            *totals.denials.entry(tool).or_default().entry(reason).or_default() += 1;
         }
     }
     totals
@@ -300,14 +278,6 @@ fn private_directory() -> std::io::Result<TempDir> {
         .prefix("haltgate-run-")
         .permissions(private)
         .tempdir()
-}
-
-fn proxy_error(error: StartError) -> CliError {
-    let hint = match error {
-        StartError::UnsupportedProxy(_) => "set HTTPS_PROXY to an http:// URL, or pass --no-intercept",
-        _ => "check the base URL variables, such as OPENAI_BASE_URL",
-    };
-    CliError::usage(error).with_hint(hint)
 }
 
 fn temporary_files_error(error: std::io::Error) -> CliError {

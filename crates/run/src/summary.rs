@@ -23,7 +23,7 @@ pub fn print(
     is_local: bool,
     has_login: bool,
 ) {
-    let costs = totals.models.values().map(|model| model.cost);
+    let costs = totals.models.values().map(|model| NanoUsd::new(model.cost_nanos));
     let spent = round(session_spend.unwrap_or_else(|| costs.fold(NanoUsd::ZERO, NanoUsd::saturating_add)));
     let is_overspent = budget.is_some_and(|budget| spent > round(budget));
     let of_budget = match budget {
@@ -39,7 +39,7 @@ pub fn print(
         lines.push(format!(
             "  {}: ${} for {}{}, {} input tokens{}, {} output tokens",
             one_line(name),
-            round(model.cost),
+            round(NanoUsd::new(model.cost_nanos)),
             count(model.calls, "call"),
             part(model.estimated_calls, "estimated"),
             model.input_tokens,
@@ -47,14 +47,23 @@ pub fn print(
             model.output_tokens,
         ));
     }
+    match totals.open_requests.unwrap_or(0) {
+        0 => {}
+        1 => lines.push("  1 call is still open, and will be charged when it ends".to_owned()),
+        open => lines.push(format!(
+            "  {open} calls are still open, and will be charged when they end"
+        )),
+    }
     if totals.relayed > 0 {
         let calls = count(totals.relayed, "call");
         let note = session_spend.map_or(", whose charges are missing from this amount", |_| "");
         lines.push(format!("  Sent {calls} to the central proxy{note}"));
     }
-    for ((name, reason), denials) in &totals.denials {
-        let (calls, name, reason) = (count(*denials, "call"), one_line(name), one_line(reason));
-        lines.push(format!("  Denied {calls} to {name}: {reason}"));
+    for (name, reasons) in &totals.denials {
+        for (reason, denials) in reasons {
+            let (calls, name, reason) = (count(*denials, "call"), one_line(name), one_line(reason));
+            lines.push(format!("  Denied {calls} to {name}: {reason}"));
+        }
     }
     for (reason, failures) in &totals.failures {
         let (calls, reason) = (count(*failures, "call"), one_line(reason));
@@ -101,7 +110,7 @@ pub fn print(
     if totals.models.values().any(|model| model.estimated_calls > 0) {
         output::note("calls that were interrupted or reported no usage are charged by estimate");
     }
-    let denial_reasons = totals.denials.keys().map(|(_, reason)| reason);
+    let denial_reasons = totals.denials.values().flat_map(|reasons| reasons.keys());
     let mut reasons = denial_reasons.chain(totals.failures.keys());
     if reasons.clone().any(|reason| reason == "budget_held") {
         output::warning(
@@ -146,7 +155,7 @@ pub struct Warnings {
     is_interactive_agent: bool,
     unpriced_models: BTreeSet<String>,
     undercharged: u64,
-    from_proxy: BTreeSet<&'static str>,
+    from_proxy: BTreeSet<String>,
     shared_hosts: BTreeSet<String>,
     unknown_hosts: BTreeSet<String>,
     failed_handshakes: BTreeSet<String>,
@@ -164,8 +173,8 @@ impl Warnings {
     /// Warns after the first call of each model that has no price, and after a call that was
     /// undercharged or exceeded a limit.
     pub fn about_charges(&mut self, totals: &Totals, is_local: bool) {
-        for &warning in &totals.warnings {
-            if self.from_proxy.insert(warning) {
+        for warning in &totals.warnings {
+            if self.from_proxy.insert(warning.clone()) {
                 output::warning(warning);
             }
         }

@@ -35,6 +35,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 5] = [
             "probe",
             "local-node",
             "private-node",
+            "private-proxy",
             "kubernetes",
             "conformance",
             "completions",

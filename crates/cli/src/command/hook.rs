@@ -1,7 +1,7 @@
 //! `haltgate hook`: checks a coding agent's tool call, or reports its outcome.
 
 use haltgate_coding_agents::hook::{self, Options};
-use haltgate_coding_agents::key_helper;
+use haltgate_connection::agent_connection::agent_key;
 use haltgate_terminal::CliError;
 use haltgate_terminal::output::outln;
 
@@ -9,7 +9,7 @@ use crate::args::Hook;
 
 pub async fn run(args: Hook) -> Result<(), CliError> {
     if let Some(url) = args.connection.login.as_deref().filter(|_| args.print_key) {
-        let key = Box::pin(key_helper::credential(args.agent.0, url)).await?;
+        let key = Box::pin(agent_key(url)).await?;
         outln!("{key}");
         return Ok(());
     }

@@ -49,12 +49,12 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
     let (mut interrupt, mut term) = signals()?;
     let proxy = Proxy::bind(config, client, None).await.map_err(start_error)?;
     output::announce_in_background(format!("listening on {}", proxy.origin()));
-    let cut_requests = proxy.cut_requests();
+    let handle = proxy.handle();
     let shutdown = async move {
         next_signal(&mut interrupt, &mut term).await;
         tokio::spawn(async move {
             next_signal(&mut interrupt, &mut term).await;
-            cut_requests();
+            handle.cut_requests();
         });
     };
     proxy.serve(shutdown).await;

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 
-use haltgate_proxy::Proxy;
+use haltgate_proxy::ProxyUrls;
 use haltgate_terminal::{Diagnostic, ExitStatus};
 
 use super::hook_command::HookCommand;
@@ -14,11 +14,11 @@ use super::hook_command::HookCommand;
 /// Writes the agent's settings for a run, when the proxy has an address.
 pub type SettingsWriter = Box<dyn FnOnce(&Launch<'_>) -> io::Result<Additions> + Send>;
 /// Returns the name and the value of a variable, when the proxy has an address.
-pub type PendingVariable = Box<dyn FnOnce(&Proxy) -> (&'static str, String) + Send>;
+pub type PendingVariable = Box<dyn FnOnce(&ProxyUrls) -> (&'static str, String) + Send>;
 
 /// An agent that is about to start.
 pub struct Launch<'a> {
-    pub proxy: &'a Proxy,
+    pub proxy: &'a ProxyUrls,
     /// The user's arguments for the agent.
     pub arguments: &'a [OsString],
     /// The hook to add, if any.

@@ -10,7 +10,7 @@ use std::{fs, io};
 use haltgate_connection::agent_connection::variable;
 use haltgate_http_client::roots_at;
 use haltgate_model_api::{Family, Provider};
-use haltgate_proxy::Proxy;
+use haltgate_proxy::ProxyUrls;
 use haltgate_terminal::output;
 use serde_json::{Value, json};
 
@@ -348,12 +348,17 @@ impl RunSettings {
 
     /// Writes the settings to `dir`, which must be private because they can contain the user's key.
     /// Returns the arguments that select the file.
-    fn write(mut self, proxy: &Proxy, hook: Option<&HookCommand>, dir: &Path) -> io::Result<[OsString; 2]> {
+    fn write(
+        mut self,
+        proxy: &ProxyUrls,
+        hook: Option<&HookCommand>,
+        dir: &Path,
+    ) -> io::Result<[OsString; 2]> {
         merge(
             &mut self.settings,
             json!({ "env": { BASE_URL: self.route.url(proxy) } }),
         );
-        if let Some((file, https)) = self.ca_file.as_ref().zip(proxy.https_proxy()) {
+        if let Some((file, https)) = self.ca_file.as_ref().zip(proxy.https_proxy.as_ref()) {
             let bundle = dir.join("claude-code.pem");
             fs::write(&bundle, roots_at(Path::new(file)) + &https.ca_certificate)?;
             merge(

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use haltgate_connection::agent_connection::variable;
 use haltgate_model_api::Family;
-use haltgate_proxy::Proxy;
+use haltgate_proxy::ProxyUrls;
 use serde_json::{Value, json};
 use toml::Table;
 
@@ -321,7 +321,7 @@ impl RunOptions {
         })
     }
 
-    fn arguments(self, proxy: &Proxy) -> impl Iterator<Item = OsString> + use<> {
+    fn arguments(self, proxy: &ProxyUrls) -> impl Iterator<Item = OsString> + use<> {
         let url = format!(
             r#"model_providers.{}.base_url="{}""#,
             self.provider_id,

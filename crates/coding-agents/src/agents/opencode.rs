@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use haltgate_connection::agent_connection::variable;
 use haltgate_model_api::Family;
-use haltgate_proxy::Proxy;
+use haltgate_proxy::ProxyUrls;
 use haltgate_terminal::output;
 use serde_json::{Map, Value, json};
 
@@ -177,7 +177,7 @@ impl CodingAgent for OpenCode {
         upstreams: &mut Upstreams,
     ) -> Result<Option<PendingVariable>, RedirectError> {
         let config = InlineConfig::read(upstreams)?;
-        Ok(Some(Box::new(move |proxy: &Proxy| config.variable(proxy))))
+        Ok(Some(Box::new(move |proxy: &ProxyUrls| config.variable(proxy))))
     }
 
     fn apply_hook_options(
@@ -297,7 +297,7 @@ impl InlineConfig {
         merge(&mut self.content, json!({ "plugin": plugins }));
     }
 
-    fn variable(mut self, proxy: &Proxy) -> (&'static str, String) {
+    fn variable(mut self, proxy: &ProxyUrls) -> (&'static str, String) {
         for (id, route) in self.routes {
             let layer = json!({ "provider": { id: { "options": { "baseURL": route.url(proxy) } } } });
             merge(&mut self.content, layer);

@@ -572,6 +572,18 @@ pub fn explain(message: &str, reason: &str) -> String {
     format!("{} ({reason})", omit_repeated_name(message, reason))
 }
 
+/// Converts a verdict other than ALLOW to its form in this API.
+pub fn refusal(response: &proto::PreExecResponse) -> Decision {
+    let mut attempt = Attempt::new(proto::PreExecRequest::default());
+    let step = attempt.on_response(response);
+    to_decision(
+        response.clone(),
+        proto::WaitApprovalResponse::default(),
+        &attempt,
+        step,
+    )
+}
+
 fn to_decision(
     response: proto::PreExecResponse,
     approval: proto::WaitApprovalResponse,

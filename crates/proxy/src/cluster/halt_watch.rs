@@ -72,14 +72,17 @@ struct Member {
 /// The stop state of one session.
 #[derive(Default)]
 struct Control {
-    /// The latest stop, and the log index at which it was in effect.
-    stop: Option<(u64, Failure)>,
+    /// The latest halt, and the log index at which it was in effect.
+    halt: Option<(u64, Failure)>,
+    /// The same for the end of the session or an open circuit breaker.
+    abort: Option<(u64, Failure)>,
     /// The latest loss of the stream, and its time.
     loss: Option<(Instant, Failure)>,
 }
 
 /// Notifies one request that it must stop.
 pub struct StopSignal {
+    pub ignores_abort: bool,
     control: watch::Receiver<Control>,
     /// The log index and the time of the request's verdict, once it has one.
     verdict: Option<(u64, Instant)>,
@@ -108,7 +111,12 @@ impl StopSignal {
         while let Some((log_index, time)) = self.verdict {
             {
                 let control = self.control.borrow_and_update();
-                let stop = control.stop.iter().filter(|(index, _)| *index >= log_index);
+                let abort = control.abort.iter().filter(|_| !self.ignores_abort);
+                let stop = control
+                    .halt
+                    .iter()
+                    .chain(abort)
+                    .filter(|(index, _)| *index >= log_index);
                 let loss = control.loss.iter().filter(|(lost, _)| *lost >= time);
                 if let Some(failure) = stop.map(|stop| &stop.1).chain(loss.map(|loss| &loss.1)).next() {
                     return failure.clone();
@@ -230,6 +238,7 @@ impl Group {
         member.used = Instant::now();
         StopSignal {
             control: member.control.subscribe(),
+            ignores_abort: false,
             verdict: None,
             settlement_claims: None,
         }
@@ -278,16 +287,13 @@ impl Group {
             && let Some(member) = self.members.lock().get(&event.session_id)
         {
             member.control.send_modify(|control| {
-                if control
-                    .stop
-                    .as_ref()
-                    .is_none_or(|(index, _)| *index < event.log_index)
-                {
-                    let mut failure = Failure::stopped(&event.reason, &event.note);
-                    if event.kind() == sp::ControlKind::Halt {
-                        failure.ended_by = EndedBy::Interruption;
-                    }
-                    control.stop = Some((event.log_index, failure));
+                let (stop, ended_by) = match event.kind() {
+                    sp::ControlKind::Halt => (&mut control.halt, EndedBy::Interruption),
+                    _ => (&mut control.abort, EndedBy::Cancellation),
+                };
+                if stop.as_ref().is_none_or(|(index, _)| *index < event.log_index) {
+                    let failure = Failure::stopped(&event.reason, &event.note).ended_by(ended_by);
+                    *stop = Some((event.log_index, failure));
                 }
             });
         }

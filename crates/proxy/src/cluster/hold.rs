@@ -107,6 +107,7 @@ impl Holds<'_> {
             attempt: haltgate_client::attempt_token(),
             model: model.to_owned(),
             model_call: Some(model_call),
+            enclosing_sessions: caller.enclosing_sessions.clone(),
             subagent: caller.subagent.clone(),
             tags: self.tags.clone(),
             conversation: self.conversation.markers(None),
@@ -142,13 +143,13 @@ impl Holds<'_> {
                         created: Instant::now(),
                     });
                 }
-                Ok((Step::Wait(wait), verdict)) => {
+                Ok((Step::Wait(wait), verdict)) if !caller.handles_approvals => {
                     watch_from(self.halt_watch, &session, &verdict, interrupts);
                     verdicts::wait_for_approval(&session, &mut attempt, wait, interrupts).await?;
                     started = Instant::now();
                     continue;
                 }
-                Ok((Step::Deny(_), verdict)) => Failure::denied(&verdict),
+                Ok((Step::Wait(_) | Step::Deny(_), verdict)) => Failure::denied(&verdict),
                 Err(failure) => failure,
             };
             match failure.code.as_str() {
@@ -211,17 +212,10 @@ impl Hold {
         verdicts::renew(&self.session.settlement_client, &heartbeat, self.ttl).await
     }
 
-    /// Returns whether a response has reached an output limit that is lower than the requested one.
-    pub fn has_shortened(&self, usage: &Usage) -> bool {
-        let requested = self
-            .attempt
-            .request()
-            .model_call
-            .as_ref()
-            .map_or(0, |call| call.max_output_tokens);
-        self.grant.max_output_tokens < requested
-            && !usage.is_estimated
-            && usage.output_tokens >= self.grant.max_output_tokens
+    /// Returns the output limit if it is lower than the requested one.
+    pub fn lowered_limit(&self) -> Option<u64> {
+        let requested = self.attempt.request().model_call.as_ref()?.max_output_tokens;
+        Some(self.grant.max_output_tokens).filter(|limit| *limit < requested)
     }
 
     /// Returns the report for a request that the provider has rejected or never received.

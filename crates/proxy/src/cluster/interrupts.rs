@@ -37,19 +37,12 @@ impl Interrupts {
         }
     }
 
-    /// Does the same as [`Self::guard`], but continues `work` if the client disconnects.
-    pub async fn guard_without_client<T>(
-        &mut self,
-        work: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        let mut others = Self {
-            disconnected: CancellationToken::new(),
-            shutdown_deadline: self.shutdown_deadline.clone(),
-            stop: self.stop.take(),
-        };
-        let result = others.guard(work).await;
-        self.stop = others.stop;
-        result
+    /// Ignores a disconnect and the end of the session from now on. A halt still interrupts.
+    pub fn ignore_cancellation(&mut self) {
+        self.disconnected = CancellationToken::new();
+        if let Some(stop) = &mut self.stop {
+            stop.ignores_abort = true;
+        }
     }
 
     /// Fails if the request has been interrupted.
@@ -65,6 +58,7 @@ pub fn disconnected() -> Failure {
         DISCONNECTED,
         "The client has disconnected.",
     )
+    .ended_by(EndedBy::Cancellation)
 }
 
 #[cfg(test)]
@@ -79,9 +73,10 @@ mod tests {
             stop: None,
         };
         interrupts.disconnected.cancel();
-        assert!(interrupts.guard_without_client(async { Ok(()) }).await.is_ok());
         assert_eq!(interrupts.check().unwrap_err().code, DISCONNECTED);
+        interrupts.ignore_cancellation();
+        assert!(interrupts.check().is_ok());
         interrupts.shutdown_deadline.cancel();
-        assert!(interrupts.guard_without_client(async { Ok(()) }).await.is_err());
+        assert!(interrupts.check().is_err());
     }
 }

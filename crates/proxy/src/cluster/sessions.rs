@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout};
 use crate::capacity::{Pool, Reservation};
 use crate::cluster::bounded_map::{self, BoundedMap};
 use crate::cluster::tenants::{Key, Organization, Tenants};
+use crate::config::Config;
 use crate::failure::Failure;
 use crate::http::inbound::Caller;
 use crate::http::workload_token::Claims;
@@ -48,8 +49,6 @@ const TURN_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Puts all requests into one run, as `haltgate run` does.
 #[derive(Clone, Default)]
 pub struct SingleRun {
-    /// The first segment of the path of every request. It takes the place of an API key.
-    pub path_secret: String,
     /// The registration of the run, which is sent with the proxy's own credentials. It must have a
     /// session key. The run IDs that requests carry become their `subagent`.
     pub registration: sp::RegisterRequest,
@@ -90,9 +89,8 @@ pub struct Session {
     /// The client that reports model calls and renews their holds. If the proxy has a certificate,
     /// this does not use the caller's key, which can be revoked or rate limited.
     pub settlement_client: Client,
-    /// The caller's key. Under `haltgate run`, the key is empty.
+    /// The caller's key. It is empty if a private proxy uses its own credentials.
     pub key: Arc<Key>,
-    pub has_personal_key: bool,
     pub organization: Arc<Organization>,
     /// Identifies the run. It stays the same if an API key's session is replaced, or if a
     /// workload's token is rotated.
@@ -114,6 +112,7 @@ pub struct Sessions {
     cache: Mutex<BoundedMap<Entry>>,
     tenants: Arc<Tenants>,
     has_certificate: bool,
+    is_private: bool,
 }
 
 /// A registration whose result all concurrent requests of a run share.
@@ -128,7 +127,7 @@ struct Entry {
 impl Sessions {
     pub fn new(
         client: Client,
-        has_certificate: bool,
+        config: &Config,
         single_run: Option<sp::RegisterRequest>,
         metrics: &Metrics,
     ) -> Result<Self, OpenError> {
@@ -143,7 +142,8 @@ impl Sessions {
             single_run,
             cache: Mutex::new(BoundedMap::new(CACHE_GENERATION_SIZE)),
             tenants: Arc::default(),
-            has_certificate,
+            has_certificate: config.has_certificate,
+            is_private: config.path_secret.is_some(),
         })
     }
 
@@ -206,6 +206,7 @@ impl Sessions {
                     &caller.user,
                     &caller.guard,
                     session_key,
+                    caller.sdk_session.as_deref().unwrap_or_default(),
                 ])
             }
         }
@@ -220,6 +221,7 @@ impl Sessions {
         match (&self.single_run, &caller.api_key) {
             (Some(_), _) => Ok(""),
             (None, Some(key)) => Ok(key.expose()),
+            (None, None) if self.is_private => Ok(""),
             (None, None) => {
                 let message = "The request has no Haltgate API key (hg_...). Send it in place of the \
                                provider's key, or in the header x-haltgate-key. Use that header for a \
@@ -243,9 +245,9 @@ impl Sessions {
             Some(registration) => (&self.client, registration.clone()),
             None => (&self.registration_client, register_request(caller, api_key)),
         };
-        let as_caller = |client: &Client| match self.single_run {
-            Some(_) => client.clone(),
-            None => client.with_api_key(api_key),
+        let as_caller = |client: &Client| match api_key {
+            "" => client.clone(),
+            _ => client.with_api_key(api_key),
         };
         let (client, registration_client) = (as_caller(&self.client), as_caller(registration_client));
         let (watch_client, approval_client) = (as_caller(watch_client), as_caller(&self.approval_client));
@@ -255,6 +257,7 @@ impl Sessions {
             self.has_certificate.then(|| self.client.clone()),
         );
         let claims = caller.claims.clone().filter(|_| self.single_run.is_none());
+        let sdk_session = caller.sdk_session.clone().filter(|_| self.single_run.is_none());
         // A task continues even if the request that started it is canceled.
         let task = tokio::spawn(async move {
             // With the request ID of an earlier registration, the cluster would replay that response
@@ -266,9 +269,16 @@ impl Sessions {
                     "The Haltgate cluster is too slow to open this many sessions. Try again shortly.";
                 Failure::unavailable(haltgate_client::UNAVAILABLE, message)
             })?;
-            let response = registration_client.register_request(request).await?;
+            let response = match &sdk_session {
+                None => registration_client.register_request(request).await?,
+                Some(id) => sp::RegisterResponse {
+                    organization_id: registration_client.session_state(id).await?.organization_id,
+                    session_id: id.clone(),
+                    ..sp::RegisterResponse::default()
+                },
+            };
             drop((slot, turn));
-            if own_client.is_some() && response.proxy.is_empty() {
+            if own_client.is_some() && sdk_session.is_none() && response.proxy.is_empty() {
                 let message = "The cluster did not receive the Haltgate proxy's certificate. Connect the \
                                proxy to the nodes without a load balancer that terminates TLS.";
                 tracing::error!("{message}");
@@ -299,7 +309,6 @@ impl Sessions {
                     .as_ref()
                     .map_or(run, |_| bounded_map::key(&[&response.session_id])),
                 settlement_claims: claims.filter(|_| own_client.is_none()),
-                has_personal_key: response.has_personal_key,
                 id: response.session_id,
                 settlement_client: own_client.unwrap_or_else(|| client.clone()),
                 client,
@@ -367,12 +376,12 @@ fn register_request(caller: &Caller, api_key: &str) -> sp::RegisterRequest {
 mod tests {
     use futures::FutureExt as _;
 
-    use super::{Caller, Client, Metrics, REGISTRATIONS_MAX, Sessions};
+    use super::{Caller, Client, Config, Metrics, REGISTRATIONS_MAX, Sessions};
     use crate::config::Secret;
 
     fn sessions() -> Sessions {
         let client = Client::connect(&["unix:///unused".to_owned()], "".as_ref()).unwrap();
-        Sessions::new(client, false, None, &Metrics::new().unwrap()).unwrap()
+        Sessions::new(client, &Config::default(), None, &Metrics::new().unwrap()).unwrap()
     }
 
     #[tokio::test]

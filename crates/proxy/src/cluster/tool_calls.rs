@@ -49,6 +49,7 @@ pub struct ToolCalls<'a> {
     pub reporter: &'a Reporter,
     pub session: &'a Session,
     pub subagent: &'a str,
+    pub enclosing_sessions: &'a [String],
     pub tags: HashMap<String, String>,
     pub conversation: Conversation,
     /// The directory of the program's project, or empty if it is not known.
@@ -131,6 +132,7 @@ impl ToolCalls<'_> {
                 b"" => b"{}".to_vec(),
                 _ => call.arguments.clone(),
             },
+            enclosing_sessions: self.enclosing_sessions.to_vec(),
             subagent: self.subagent.to_owned(),
             tags: self.tags.clone(),
             conversation: self.conversation.markers(Some(call)),

@@ -44,13 +44,14 @@ pub async fn request(
 
 /// Fails unless the guards allow a model without approval. This is a dry run, which holds nothing.
 pub async fn check_model(
-    session: &Session,
+    client: &Client,
+    session_id: &str,
     model: &str,
     provider: &str,
     tags: HashMap<String, String>,
 ) -> Result<(), Failure> {
     let request = sp::PreExecRequest {
-        session_id: session.id.clone(),
+        session_id: session_id.to_owned(),
         request_id: haltgate_client::request_id(),
         model: model.to_owned(),
         model_call: Some(sp::ModelCall {
@@ -61,13 +62,16 @@ pub async fn check_model(
         tags,
         ..sp::PreExecRequest::default()
     };
-    let verdict = Box::pin(session.client.pre_exec(request)).await?;
+    let verdict = match Box::pin(client.pre_exec(request)).await.map_err(Failure::from) {
+        // The cluster returns this error only if nothing else denies the call.
+        Err(failure) if failure.code == "budget_held" => return Ok(()),
+        result => result?,
+    };
     if verdict.reason_class() == sp::ReasonClass::Allowed {
         return Ok(());
     }
     let reason = verdict.reason.trim_start_matches("dry_run:");
-    let message =
-        format!("Haltgate refused this request ({reason}), because it also uses the model {model}.");
+    let message = format!("Haltgate refused this request ({reason}), which uses the model {model}.");
     Err(Failure::new(StatusCode::PAYMENT_REQUIRED, reason, message))
 }
 

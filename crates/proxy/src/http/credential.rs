@@ -23,7 +23,7 @@ const SIGNATURE_SCHEME: &str = "AWS4-";
 pub enum Credential {
     /// The client's own credential is forwarded.
     PassThrough {
-        /// The AWS credentials of the user who started a single run, which are loaded on first use.
+        /// The AWS credentials of the user who started a private proxy, which are loaded on first use.
         local_aws: Option<OnceCell<Option<Credentials>>>,
     },
     Key(Mutex<Key>),
@@ -62,7 +62,7 @@ pub enum Signature {
 
 impl Credential {
     /// Loads the credential of an upstream. The error is a message for the operator.
-    pub async fn load(upstream: &Upstream, url: &Url, is_single_run: bool) -> Result<Self, String> {
+    pub async fn load(upstream: &Upstream, url: &Url, is_private: bool) -> Result<Self, String> {
         if let Some(key) = &upstream.api_key {
             check_key(key)?;
             return Ok(Self::Key(Mutex::new(Key {
@@ -75,7 +75,7 @@ impl Credential {
         }
         let (cloud, region) = match upstream.cloud() {
             None => {
-                let local_aws = is_single_run.then(OnceCell::new);
+                let local_aws = is_private.then(OnceCell::new);
                 return Ok(Self::PassThrough { local_aws });
             }
             Some(Cloud::Aws) => {

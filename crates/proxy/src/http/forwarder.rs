@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use haltgate_http_client::forwarding::{self, contains_api_key};
-use haltgate_http_client::{describe_error, trusted_client};
+use haltgate_http_client::{client_with_proxy, describe_error};
 use haltgate_model_api::{EndedBy, InvalidJson, InvalidResponse, Provider};
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use reqwest::Url;
 
 use crate::capacity::ResponseMemory;
-use crate::config::{Secret, StartError, Upstream};
+use crate::config::{Secret, StartError, Upstream, UpstreamSource};
 use crate::failure::Failure;
 use crate::http::credential::{Credential, Signature};
 use crate::http::inbound::{KEY_HEADERS, RequestBody};
@@ -95,8 +95,8 @@ pub struct Forwarder {
     pub upstream: Upstream,
     pub base_url: Url,
     pub credential: Credential,
-    /// Whether the client's Haltgate key is meant for the upstream. The proxy of a single run takes
-    /// no keys, and its upstream can be another Haltgate proxy.
+    /// Whether the client's Haltgate key is meant for the upstream. The upstream of a private proxy
+    /// can be another Haltgate proxy.
     pub forwards_api_key: bool,
     pub client: reqwest::Client,
 }
@@ -118,19 +118,19 @@ impl PendingBody {
 }
 
 impl Forwarder {
-    pub async fn new(upstream: Upstream, is_single_run: bool) -> Result<Self, StartError> {
+    pub async fn new(upstream: Upstream, is_private: bool) -> Result<Self, StartError> {
         let invalid = |reason: &str| StartError::invalid(format!("upstream `{}`", upstream.name), reason);
         let base_url = Url::parse(&upstream.url)
             .ok()
             .filter(|url| ["http", "https"].contains(&url.scheme()))
             .ok_or_else(|| invalid("the URL is not valid; it must start with http:// or https://"))?;
-        let credential = Credential::load(&upstream, &base_url, is_single_run).await;
+        let credential = Credential::load(&upstream, &base_url, is_private).await;
         let credential = credential.map_err(|reason| invalid(&reason))?;
-        let client =
-            trusted_client(&base_url, upstream.ca.as_deref()).map_err(|error| invalid(&error.to_string()))?;
+        let client = client_with_proxy(&base_url, upstream.ca.as_deref(), upstream.http_proxy.as_deref())
+            .map_err(|error| invalid(&error.to_string()))?;
         Ok(Self {
             client,
-            forwards_api_key: is_single_run
+            forwards_api_key: is_private
                 && !upstream.is_managed()
                 && base_url.host_str().and_then(Provider::from_host).is_none(),
             upstream,
@@ -147,6 +147,17 @@ impl Forwarder {
         body: &PendingBody,
         signature: &Signature,
     ) -> Result<reqwest::Response, Failure> {
+        let authorization = head
+            .headers
+            .get(header::AUTHORIZATION)
+            .and_then(|value| value.to_str().ok());
+        if *signature == Signature::Kept && authorization.is_some_and(|text| text.contains("x-haltgate-sdk"))
+        {
+            return Err(Failure::invalid_request(
+                "it was signed for the proxy's address, and the proxy lacks the AWS credentials to sign it \
+                 again. Put those credentials in the program's environment, or use a Bedrock API key",
+            ));
+        }
         let url = self.url(&target.path, head.uri.query().unwrap_or_default());
         let mut outgoing = hyper::Request::new(()).into_parts().0;
         outgoing.uri = url
@@ -224,6 +235,9 @@ impl Forwarder {
     /// Selects the headers to forward. If `is_signed`, their values must not change.
     fn request_headers(&self, received: &HeaderMap, is_signed: bool) -> HeaderMap {
         let mut headers = forwarding::request_headers(received);
+        self.restore_for_sdk(received, &mut headers, |name| {
+            name == "cookie" || name.starts_with("x-haltgate-")
+        });
         if self.forwards_api_key {
             for name in KEY_HEADERS.into_iter().chain(["x-haltgate-key"]) {
                 if let Some(value) = received.get(name) {
@@ -250,6 +264,9 @@ impl Forwarder {
     pub fn copy_head(&self, response: &reqwest::Response, reply: &mut Reply) {
         reply.status = response.status();
         reply.headers = forwarding::response_headers(response.headers());
+        self.restore_for_sdk(response.headers(), &mut reply.headers, |name| {
+            ["location", "set-cookie", Reply::ERROR_HEADER].contains(&name)
+        });
         let keys = self.secret_keys();
         for (name, value) in response.headers().iter().filter(|_| self.upstream.is_managed()) {
             let value = String::from_utf8_lossy(value.as_bytes());
@@ -257,6 +274,20 @@ impl Forwarder {
             {
                 reply.headers.remove(name);
             }
+        }
+    }
+
+    /// Restores headers that are normally removed, because an SDK's client addresses the server
+    /// itself and does not know about the proxy.
+    fn restore_for_sdk(
+        &self,
+        received: &HeaderMap,
+        forwarded: &mut HeaderMap,
+        is_restored: fn(&str) -> bool,
+    ) {
+        if self.upstream.source == UpstreamSource::Sdk {
+            let restored = received.iter().filter(|(name, _)| is_restored(name.as_str()));
+            forwarded.extend(restored.map(|(name, value)| (name.clone(), value.clone())));
         }
     }
 
@@ -299,7 +330,12 @@ impl Forwarder {
     }
 
     pub fn failure(&self, error: reqwest::Error) -> Failure {
-        Failure::upstream(&self.upstream.name, "upstream_unavailable", describe_error(error))
+        let mut reason = describe_error(error);
+        if self.upstream.source == UpstreamSource::Sdk && reason.to_lowercase().contains("certificate") {
+            reason += ". Haltgate always verifies the server, and cannot present a client certificate. Give \
+                       the client the server's CA file, or meter these requests with `model_call`";
+        }
+        Failure::upstream(&self.upstream.name, "upstream_unavailable", reason)
     }
 
     /// Describes a response that the filter has rejected.

@@ -21,7 +21,7 @@ use crate::capacity::Reservation;
 use crate::config::Secret;
 use crate::failure::Failure;
 use crate::http::compression::Compression;
-use crate::http::hook_suffix;
+use crate::http::sdk_header::SdkHeader;
 use crate::http::workload_token::Claims;
 
 /// The headers in which the provider SDKs send their key.
@@ -54,8 +54,12 @@ pub struct Caller {
     pub api_key: Option<Secret>,
     /// Set if `api_key` is a JWT.
     pub claims: Option<Claims>,
-    /// The tools that have no hook, if the client claims that hooks check the others.
-    pub tools_without_hook: Option<Vec<String>>,
+    /// The ID of the session, if an SDK has already opened it.
+    pub sdk_session: Option<String>,
+    /// The IDs of other sessions whose budgets also pay for the calls.
+    pub enclosing_sessions: Vec<String>,
+    /// Whether a call that needs approval is refused, because the SDK waits for the decision.
+    pub handles_approvals: bool,
     /// The session key, if the client identifies its run.
     pub run: Option<String>,
     pub agent: String,
@@ -90,7 +94,6 @@ impl Caller {
                     false => Claims::read(key).is_some_and(|claims| claims.has_default_audience()),
                 })
             });
-        let (api_key, tools_without_hook) = api_key.map(hook_suffix::split).unzip();
 
         let is_session_key = |key: &str| {
             (1..=SESSION_KEY_BYTES_MAX).contains(&key.len())
@@ -120,7 +123,6 @@ impl Caller {
             address: request.extensions.get::<IpAddr>().copied(),
             api_key: api_key.map(Secret::new),
             claims: api_key.and_then(Claims::read),
-            tools_without_hook: tools_without_hook.flatten(),
             run,
             agent: text("x-haltgate-agent"),
             team: lossy_text("x-haltgate-team"),
@@ -128,6 +130,21 @@ impl Caller {
             tags: parse_tags_header(headers.get_all(TAGS_HEADER)).map_err(Failure::invalid_request)?,
             guard: text("x-haltgate-guard"),
             subagent: text("x-haltgate-subagent"),
+            ..Self::default()
+        })
+    }
+
+    /// Returns the caller that an SDK describes. A key elsewhere in the request is not for this proxy.
+    pub fn from_sdk(sdk: &SdkHeader, request: &Parts) -> Result<Self, Failure> {
+        Ok(Self {
+            api_key: sdk.key.clone(),
+            claims: sdk.key.as_ref().and_then(|key| Claims::read(key.expose())),
+            sdk_session: Some(sdk.session.clone()),
+            enclosing_sessions: sdk.enclosing_sessions.clone(),
+            handles_approvals: sdk.reads_response,
+            subagent: sdk.subagent.clone().unwrap_or_default(),
+            run: Some(sdk.session.clone()),
+            ..Self::read(None, request, false)?
         })
     }
 }

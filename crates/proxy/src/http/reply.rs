@@ -6,6 +6,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
 use haltgate_decision::Timestamp;
 use haltgate_model_api::Family;
@@ -34,6 +35,8 @@ pub struct Reply {
     pub headers: HeaderMap,
     /// The family whose error format the client expects.
     pub family: Family,
+    /// Whether an SDK turns failures into its own exceptions.
+    pub is_for_sdk: bool,
     /// Canceled when the client disconnects.
     pub disconnected: CancellationToken,
     progress: Progress,
@@ -66,6 +69,7 @@ impl Reply {
             status: StatusCode::OK,
             headers: HeaderMap::new(),
             family: Family::OpenAi,
+            is_for_sdk: false,
             disconnected: CancellationToken::new(),
             progress: Progress::Unsent(sender),
         };
@@ -138,7 +142,15 @@ impl Reply {
         self.headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
         // Otherwise a refused client could fill the proxy with idle connections.
         self.headers.insert(CONNECTION, HeaderValue::from_static("close"));
-        self.describe_balance(failure.balance.as_deref());
+        if let Some(verdict) = &failure.verdict {
+            self.describe_balance(verdict.balance.as_ref());
+            if self.is_for_sdk
+                && let Ok(json) = serde_json::to_vec(&haltgate_http_api::refusal(verdict))
+                && let Ok(value) = HeaderValue::try_from(Base64::encode_string(&json))
+            {
+                self.headers.insert("x-haltgate-verdict", value);
+            }
+        }
         if let Ok(code) = HeaderValue::from_str(&failure.code) {
             self.headers.insert(Self::ERROR_HEADER, code);
         }
@@ -158,7 +170,7 @@ impl Reply {
     /// Does the same as [`Self::fail`], but sends `error_event` before it drops the connection. The
     /// provider SDKs raise no error if a stream ends early but properly.
     pub fn cut(&mut self, failure: &Failure, error_event: Bytes) {
-        if matches!(self.progress, Progress::Streaming(..)) {
+        if matches!(self.progress, Progress::Streaming(..)) && !self.is_for_sdk {
             self.end(error_event, Ending::FlushThenCut);
         }
         self.fail(failure);

@@ -144,7 +144,7 @@ impl Target {
         Self::new(upstream, (path.to_owned(), route), request, false)
     }
 
-    fn new(
+    pub fn new(
         upstream: &Upstream,
         (path, Route { family, kind }): (String, Route),
         request: &Parts,

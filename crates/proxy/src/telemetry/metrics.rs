@@ -40,9 +40,9 @@ pub struct Metrics {
 
 /// The labels of a request. They are empty if its path is unknown.
 #[derive(Default)]
-pub struct Labels<'a> {
-    pub upstream: &'a str,
-    pub api: &'a str,
+pub struct Labels {
+    pub upstream: String,
+    pub api: &'static str,
 }
 
 impl Metrics {
@@ -124,12 +124,7 @@ impl Metrics {
     }
 
     /// Counts a request. `result` has the upstream's status if its response was delivered.
-    pub fn record_request(
-        &self,
-        labels: &Labels<'_>,
-        result: Result<StatusCode, &Failure>,
-        duration: Duration,
-    ) {
+    pub fn record_request(&self, labels: &Labels, result: Result<StatusCode, &Failure>, duration: Duration) {
         let outcome = match result.map_err(|failure| (failure.status.as_u16(), failure.code.as_str())) {
             Ok(status) if status.is_success() => "completed",
             Ok(_) => "upstream_rejected",
@@ -143,11 +138,11 @@ impl Metrics {
             Err(_) => "invalid",
         };
         self.requests
-            .with_label_values(&[labels.upstream, labels.api, outcome])
+            .with_label_values(&[&*labels.upstream, labels.api, outcome])
             .inc();
         let durations = self
             .request_duration
-            .with_label_values(&[labels.upstream, labels.api]);
+            .with_label_values(&[&*labels.upstream, labels.api]);
         durations.observe(duration.as_secs_f64());
     }
 

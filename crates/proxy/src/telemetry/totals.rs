@@ -6,6 +6,7 @@ use std::sync::Arc;
 use haltgate_decision::NanoUsd;
 use haltgate_model_api::Usage;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 /// The number of rows in each table. Further ones are counted under the name `other`.
 const ROWS_MAX: usize = 256;
@@ -14,8 +15,10 @@ const NAME_CHARS_MAX: usize = 128;
 const OTHER: &str = "other";
 
 /// The totals of a proxy since it started.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Totals {
+    /// The number of requests that were not charged yet when the program exited, or `None` before that.
+    pub open_requests: Option<usize>,
     /// The number of requests for a supported path, including those that were refused.
     pub requests: u64,
     /// The number of model calls that went to a central proxy, whose usage is not in `models`.
@@ -23,7 +26,7 @@ pub struct Totals {
     /// The usage of each model.
     pub models: BTreeMap<String, ModelTotals>,
     /// The number of denials by model or tool, and by reason.
-    pub denials: BTreeMap<(String, String), u64>,
+    pub denials: BTreeMap<String, BTreeMap<String, u64>>,
     /// The number of model calls that failed or were cut, by reason. It excludes denials.
     pub failures: BTreeMap<String, u64>,
     /// The number of responses that ended at an output limit that the cluster had lowered.
@@ -31,7 +34,7 @@ pub struct Totals {
     /// The number of calls whose charge the overdraft cap has reduced.
     pub undercharged: u64,
     /// The messages about costs that were not counted or not limited.
-    pub warnings: BTreeSet<&'static str>,
+    pub warnings: BTreeSet<String>,
     /// The number of model calls that were refused with status 402 since one was last served.
     pub refusals_in_a_row: u64,
     /// The hosts that model calls were meant for.
@@ -46,7 +49,7 @@ pub struct Totals {
 }
 
 /// The usage of one model.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ModelTotals {
     /// The number of requests that were charged.
     pub calls: u64,
@@ -56,8 +59,8 @@ pub struct ModelTotals {
     pub cache_read_tokens: u64,
     /// The output tokens, including reasoning.
     pub output_tokens: u64,
-    /// The amount that the cluster has charged.
-    pub cost: NanoUsd,
+    /// The amount that the cluster has charged, in nano-USD.
+    pub cost_nanos: i64,
     /// The number of requests that were charged by estimate.
     pub estimated_calls: u64,
     /// Whether the model is missing from the price table.
@@ -80,12 +83,12 @@ impl TotalsHandle {
 
     pub(crate) fn record_usage(&self, usage: &Usage, cost: NanoUsd, has_fallback_price: bool) {
         let mut totals = self.0.lock();
-        let model = row(&mut totals.models, truncate(&usage.model), || OTHER.to_owned());
+        let model = row(&mut totals.models, &usage.model);
         model.calls += 1;
         model.input_tokens = model.input_tokens.saturating_add(usage.input_tokens);
         model.cache_read_tokens = model.cache_read_tokens.saturating_add(usage.cache_read_tokens);
         model.output_tokens = model.output_tokens.saturating_add(usage.output_tokens);
-        model.cost = model.cost.saturating_add(cost);
+        model.cost_nanos = model.cost_nanos.saturating_add(cost.nanos());
         model.estimated_calls += u64::from(usage.is_estimated);
         model.has_fallback_price |= has_fallback_price;
     }
@@ -128,18 +131,15 @@ impl TotalsHandle {
 
     /// Returns whether the warning is new.
     pub(crate) fn record_warning(&self, warning: &'static str) -> bool {
-        self.0.lock().warnings.insert(warning)
+        self.0.lock().warnings.insert(warning.to_owned())
     }
 
     pub(crate) fn record_failure(&self, reason: &str) {
-        *row(&mut self.0.lock().failures, truncate(reason), || OTHER.to_owned()) += 1;
+        *row(&mut self.0.lock().failures, reason) += 1;
     }
 
     pub(crate) fn record_denial(&self, name: &str, reason: &str) {
-        let key = (truncate(name), reason.to_owned());
-        *row(&mut self.0.lock().denials, key, || {
-            (OTHER.to_owned(), OTHER.to_owned())
-        }) += 1;
+        *row(row(&mut self.0.lock().denials, name), reason) += 1;
     }
 }
 
@@ -149,9 +149,12 @@ fn insert(names: &mut BTreeSet<String>, name: &str) {
     }
 }
 
-fn row<K: Ord, V: Default>(table: &mut BTreeMap<K, V>, key: K, other: impl FnOnce() -> K) -> &mut V {
+fn row<'a, V: Default>(table: &'a mut BTreeMap<String, V>, name: &str) -> &'a mut V {
+    let key = truncate(name);
     let has_room = table.len() < ROWS_MAX || table.contains_key(&key);
-    table.entry(if has_room { key } else { other() }).or_default()
+    table
+        .entry(if has_room { key } else { OTHER.to_owned() })
+        .or_default()
 }
 
 pub(super) fn truncate(name: &str) -> String {
