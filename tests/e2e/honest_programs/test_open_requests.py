@@ -34,7 +34,7 @@ from support.model_server import ModelServer
 from support.paths import BINARY
 from support.proxy_process import issue_key
 
-from e2e.honest_programs.processes import Workspace, cli, private_node, stop_local_node
+from e2e.honest_programs.processes import Workspace, cli, private_node, send_signal, stop_local_node
 
 pytestmark = pytest.mark.starts_first
 
@@ -51,7 +51,7 @@ PROGRAMS = {
     ),
 }
 SETUPS = [("python", "run"), *((name, mode) for name in PROGRAMS for mode in ("local", "cluster"))]
-SUMMARY = re.compile(r"\b20 (model )?calls are still open")
+SUMMARY = re.compile(r"\b20 (calls|model requests) are still open")
 HOLD_TTL_SECONDS = 8
 
 
@@ -64,13 +64,14 @@ def test_open_requests_are_charged_after_a_signal(site: Site, signal: Signals, t
     else:
         can_print = signal in site.program.summary_signals
     assert SUMMARY.search(stderr) or not can_print, stderr
+    assert "RunStopped" not in stderr, "the exit made the open requests fail inside the program"
     site.release_and_check_charge()
 
 
 @pytest.mark.parametrize("site", [("python", "run")], indirect=True, ids="-".join)
-@pytest.mark.parametrize("signal", [SIGINT, SIGTERM], ids=lambda signal: signal.name)
-def test_open_requests_are_charged_after_run_forwards_a_signal(site: Site, signal: Signals) -> None:
-    assert SUMMARY.search(site.abandon_requests(signal, "launcher"))
+@pytest.mark.parametrize("signal", [SIGINT, SIGTERM, SIGKILL], ids=lambda signal: signal.name)
+def test_open_requests_are_charged_after_a_signal_to_run(site: Site, signal: Signals) -> None:
+    assert SUMMARY.search(site.abandon_requests(signal, "launcher")) or signal == SIGKILL
     site.release_and_check_charge()
 
 
@@ -153,6 +154,10 @@ class Site:
         self.provider.wait_until(lambda: len(self.provider.requests) == 20, TIMEOUT)
         targets = {"process": int(pid), "launcher": process.pid, "group": -process.pid}
         os.kill(targets[target], signal)
+        if (signal, target) == (SIGKILL, "launcher"):
+            # `haltgate run` cannot forward this signal.
+            process.wait()
+            send_signal({int(pid)}, signal)
         # This returns only when no process has the program's pipes open anymore.
         _, stderr = process.communicate(timeout=TIMEOUT)
         assert process.returncode in (-signal, 128 + signal), stderr
