@@ -59,3 +59,8 @@ export function isRecord(value: unknown): value is Record<string, unknown> {
   const prototype: unknown = Object.getPrototypeOf(value);
   return prototype === null || Object.getPrototypeOf(prototype) === null;
 }
+
+/** Returns the fields of a value of unknown shape. Anything but an object has none. */
+export function object(value: unknown): Record<string, unknown> {
+  return typeof value === "object" && value && !Array.isArray(value) ? (value as JsonObject) : {};
+}
