@@ -307,6 +307,7 @@ impl<'a> ModelCall<'a> {
             halt_watch: &state.halt_watch,
             conversation: &self.conversation,
             tags: &self.tags,
+            verdict_permits: &state.verdict_permits,
             verdict_duration: &state.metrics.verdict_duration,
         };
         let result = holds

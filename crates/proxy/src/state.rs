@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use haltgate_client::Client;
 use haltgate_decision::Digest;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -21,6 +22,10 @@ use crate::sdk_upstreams::SdkUpstreams;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::spans::Spans;
 use crate::telemetry::totals::TotalsHandle;
+
+/// The number of holds that a private proxy requests at a time. The rest of a large batch waits in the
+/// proxy, where that time does not count against the timeout for a verdict.
+const PRIVATE_VERDICTS_MAX: usize = 32;
 
 pub struct State {
     pub config: Config,
@@ -45,6 +50,7 @@ pub struct State {
     pub body_memory: Pool,
     /// The open requests, and the tool results in them that are being reported.
     pub pending_work: Pool,
+    pub verdict_permits: Semaphore,
     pub metrics: Metrics,
     pub spans: Spans,
     pub totals: TotalsHandle,
@@ -121,6 +127,10 @@ impl State {
             delivered_calls: DeliveredCalls::default(),
             body_memory: metrics.pool("body_memory", BODY_MEMORY_BYTES),
             pending_work: metrics.pool("requests", config.requests_max()),
+            verdict_permits: Semaphore::new(match config.path_secret {
+                Some(_) => PRIVATE_VERDICTS_MAX,
+                None => Semaphore::MAX_PERMITS,
+            }),
             spans: Spans::new(config.traces.as_ref())?,
             totals: TotalsHandle::default(),
             config,

@@ -50,8 +50,10 @@ class PrivateNode:
         return json.loads(subprocess.check_output(command, env=self.info["admin_env"]))
 
     def stop(self) -> str:
-        """Closes the node's input, and returns everything else that it printed."""
-        return "".join(self.process.communicate(timeout=30))
+        """Closes the node's input, and returns its error output."""
+        output, errors = self.process.communicate(timeout=30)
+        assert not output or json.loads(output)["open_requests"] == 0
+        return errors
 
 
 Start = Callable[..., PrivateNode]
@@ -104,7 +106,7 @@ def test_node_enforces_a_budget_silently_and_removes_its_directory(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: reads /proc")
-def test_node_opens_a_tcp_port_only_for_the_console(start: Start) -> None:
+def test_node_opens_tcp_ports_only_for_the_proxy_and_the_console(start: Start) -> None:
     def tcp_sockets(node: PrivateNode) -> int:
         files = {path.name for path in open_files(node.process.pid)}
         rows = [
@@ -115,9 +117,9 @@ def test_node_opens_a_tcp_port_only_for_the_console(start: Start) -> None:
         # A table can repeat a row if other processes open sockets while it is being read.
         return len(files & {f"socket:[{row[9]}]" for row in rows})
 
-    assert tcp_sockets(start()) == 0
+    assert tcp_sockets(start()) == 1
     node = start("--console")
-    assert tcp_sockets(node) == 1
+    assert tcp_sockets(node) == 2
     context = ssl.create_default_context(cafile=node.info["admin_env"]["HALTGATE_CA"])
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     opener = urllib.request.build_opener(
@@ -178,7 +180,7 @@ def test_node_exits_with_its_parent_although_the_pipe_stays_open(short_dir: str)
         assert parent.stdout and parent.stdout.readline()
         parent.kill()
         # The output ends when the node, which is its last writer, has exited.
-        assert parent.stdout.read() == b""
+        assert json.loads(parent.stdout.read())["open_requests"] == 0
         assert os.listdir(short_dir) == []
 
 

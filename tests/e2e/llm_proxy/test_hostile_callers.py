@@ -222,24 +222,37 @@ def test_command_cannot_settle_the_calls_of_haltgate_run(holder: Holder, tmp_pat
     assert NOT_THE_OWNER in error
 
 
-def test_caller_that_hangs_up_pays_the_real_usage(holder: Holder, proxy: ProxyProcess) -> None:
-    holder.start(proxy).close()
+def test_closed_stream_is_closed_upstream_and_charged_an_estimate(
+    holder: Holder, proxy: ProxyProcess, server: ModelServer
+) -> None:
+    response, held = holder.start(proxy, "Hello."), holder.balance()[1]
+    response.close()
+    assert 0 < holder.settled_spend() < held / 4
+    until(lambda: not server.open_streams)
+
+
+def test_closed_stream_is_read_to_its_end_if_the_provider_bills_all_of_it(
+    holder: Holder, proxy: ProxyProcess, server: ModelServer
+) -> None:
+    server.script, server.bill = replace(FILE_REPLY, gate=holder.gate), Bill()
+    proxy.open(holder.key, *priced_request("gemini", None)).close()
     assert holder.balance()[1] > 0
     holder.gate.set()
-    assert holder.settled_spend() == FILE_COST
+    assert holder.settled_spend() == server.bill.cost(*PRICED_MODELS["gemini"][1:])
 
 
-def test_caller_that_ends_the_session_pays_for_the_context_window(
-    holder: Holder, proxy: ProxyProcess
-) -> None:
-    response, session = holder.start(proxy), holder.session_path()
+def test_caller_that_ends_the_session_still_pays(holder: Holder, proxy: ProxyProcess) -> None:
+    holder.server.script = replace(FILE_REPLY, gate=holder.gate)
+    response = proxy.open(holder.key, *priced_request("gemini", None), session="run")
+    session = holder.session_path()
     # This moves the proxy's call out of the call numbers that the session remembers.
     jump = {"tool": "read", "params": {}, "call_number": 900_000, "nonce": 7}
     assert holder.post(f"{session}/calls", jump, "jump").status == 200
     holder.post(f"{session}/calls/jump/outcome", {"ok": True, "cost": "0"})
     holder.post(f"{session}/end", {})
     assert "session_terminated" in read_rest(response)
-    until(lambda: holder.balance() == (Decimal("2.108"), 0), 20)
+    holder.gate.set()
+    until(lambda: holder.balance() == (Decimal("0.2725"), 0), 20)
 
 
 @pytest.mark.parametrize(
@@ -272,7 +285,9 @@ def test_usage_is_reported_after_the_key_is_revoked(holder: Holder, proxy: Proxy
     assert 0 < holder.settled_spend() < held / 4
 
 
-def attacks(holder: Holder, run: str, rng: random.Random) -> list[Callable[[], object]]:
+def attacks(
+    holder: Holder, run: str, rng: random.Random, may_cancel: bool
+) -> list[Callable[[], object]]:
     """Returns a request for everything that a key can do to a session and its first call."""
     session, post = holder.session_path(run), holder.post
     call = holder.request_id(session)
@@ -296,14 +311,18 @@ def attacks(holder: Holder, run: str, rng: random.Random) -> list[Callable[[], o
         post("/v1/sessions", {"session_key": run, "limits": {"max_total_calls": 1}})
         call_for_free(5, "trip")
 
+    cancellations = [
+        lambda: post(f"{session}/end", {}),
+        lambda: post("/v1/sessions", {"session_key": run, "limits": {"budget_usd": 0.000001}}),
+        trip_breaker,
+    ]
     return [
+        *(cancellations if may_cancel else []),
         lambda: post(f"{session}/calls/{call}/outcome", report()),
         lambda: post(f"{session}/calls/{call}/outcome", report(), call),
         lambda: post("/v1/calls/outcome", {"session_key": run, "call": call, **report()}),
         lambda: post(f"{session}/heartbeat", {"renew_holds": [call]}),
-        lambda: post(f"{session}/end", {}),
         lambda: post("/v1/sessions", {"session_key": run, "shared_session": True}),
-        lambda: post("/v1/sessions", {"session_key": run, "limits": {"budget_usd": 0.000001}}),
         lambda: post("/v1/tickets/redeem", {"ticket": call}),
         lambda: post(session, None),
         lambda: call_for_free(1, "reuse"),
@@ -311,7 +330,6 @@ def attacks(holder: Holder, run: str, rng: random.Random) -> list[Callable[[], o
         lambda: call_for_free(900_000, "jump"),
         lambda: holder.report_first_call_as_free(session),
         report_as_worker,
-        trip_breaker,
     ]
 
 
@@ -332,12 +350,16 @@ def test_random_attacks_never_lower_the_charge_below_the_bill(
         server.script = replace(
             FILE_REPLY, input_tokens=tokens + 1, gate=gate, fault_after=rng.randrange(12)
         )
-        path, body = priced_request(api, prompt, stream=rng.random() < 0.7)
+        is_streamed = rng.random() < 0.7
+        path, body = priced_request(api, prompt, is_streamed)
+        # A stream that is canceled upstream is charged an estimate, which can be below the bill.
+        may_cancel = not is_streamed or api == "gemini"
         spent, reported = holder.balance()[0], reported_tokens()
         with closing(HTTPConnection(proxy.url.removeprefix("http://"))) as connection:
             connection.request("POST", path, json.dumps(body), headers(holder.key, run))
             until(lambda: server.bill.requests)
-            actions = [*attacks(holder, run, rng), *[connection.close] * 3]
+            actions = attacks(holder, run, rng, may_cancel)
+            actions += [connection.close] * 3 if may_cancel else []
             for action in rng.choices(actions, k=8):
                 action()
             gate.set()

@@ -10,6 +10,7 @@ use haltgate_decision::NanoUsd;
 use haltgate_model_api::{CacheWrite, Grant, Usage};
 use haltgate_protocol::proto::shackle::v1 as sp;
 use hyper::StatusCode;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::cluster::backoff::Backoff;
@@ -87,6 +88,7 @@ pub struct Holds<'a> {
     pub halt_watch: &'a HaltWatch,
     pub conversation: &'a Conversation,
     pub tags: &'a HashMap<String, String>,
+    pub verdict_permits: &'a Semaphore,
     pub verdict_duration: &'a prometheus::Histogram,
 }
 
@@ -118,10 +120,13 @@ impl Holds<'_> {
         let mut attempt = Attempt::new(call.clone());
         let mut has_registered = false;
         loop {
-            interrupts.check()?;
+            let permit = interrupts
+                .guard(async { Ok(self.verdict_permits.acquire().await) })
+                .await?;
             let timer = self.verdict_duration.start_timer();
             let result = verdicts::request(&session, self.reporter, &attempt).await;
             timer.observe_duration();
+            drop(permit);
             let failure = match result.map(|verdict| (attempt.on_response(&verdict), verdict)) {
                 Ok((Step::Run, verdict)) => {
                     watch_from(self.halt_watch, &session, &verdict, interrupts);

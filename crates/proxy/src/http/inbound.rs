@@ -136,9 +136,11 @@ impl Caller {
 
     /// Returns the caller that an SDK describes. A key elsewhere in the request is not for this proxy.
     pub fn from_sdk(sdk: &SdkHeader, request: &Parts) -> Result<Self, Failure> {
+        // An empty key would select the proxy's own credentials.
+        let api_key = sdk.key.clone().filter(|key| !key.expose().is_empty());
         Ok(Self {
-            api_key: sdk.key.clone(),
-            claims: sdk.key.as_ref().and_then(|key| Claims::read(key.expose())),
+            claims: api_key.as_ref().and_then(|key| Claims::read(key.expose())),
+            api_key,
             sdk_session: Some(sdk.session.clone()),
             enclosing_sessions: sdk.enclosing_sessions.clone(),
             handles_approvals: sdk.reads_response,
