@@ -192,10 +192,9 @@ impl<'a> ModelCall<'a> {
                 Err(failure)
                     if self.is_billed_anyway(&failure, is_event_stream && filter.is_generating()) =>
                 {
-                    self.continue_in_background(
-                        &failure,
-                        filter.error_event(&failure.code, &failure.message),
-                    );
+                    self.reply
+                        .cut(&failure, filter.error_event(&failure.code, &failure.message));
+                    self.continue_in_background();
                 }
                 relayed => break relayed,
             }
@@ -216,7 +215,7 @@ impl<'a> ModelCall<'a> {
         self.conversation.record_response(&filter);
         // The client's next request must see the new balance, so this precedes the last byte.
         self.settle(&hold, &filter, None).await;
-        if self.background.is_some() {
+        if self.background.is_some() && !self.reply.is_open() {
             return Err(interrupts::disconnected());
         }
         Box::pin(self.deliver(&hold.session, filter, memory, &calls)).await
@@ -418,7 +417,11 @@ impl<'a> ModelCall<'a> {
                     return Err(failure);
                 }
                 Err(failure) if self.is_billed_anyway(&failure, request.is_streamed) => {
-                    self.continue_in_background(&failure, Bytes::new());
+                    // A task can outlive the block of its run, and still needs the answer that it pays for.
+                    if request.is_streamed || !self.reply.is_for_sdk {
+                        self.reply.fail(&failure);
+                    }
+                    self.continue_in_background();
                 }
                 Err(failure) => {
                     let filter = self.new_filter(hold, request, request.is_streamed);
@@ -434,8 +437,7 @@ impl<'a> ModelCall<'a> {
             && (!is_unfinished_stream || self.forwarder.upstream.provider.bills_canceled_streams)
     }
 
-    fn continue_in_background(&mut self, failure: &Failure, error_event: Bytes) {
-        self.reply.cut(failure, error_event);
+    fn continue_in_background(&mut self) {
         self.interrupts.ignore_cancellation();
         self.background = Some(self.state.background_requests.token());
     }

@@ -110,6 +110,11 @@ impl Reply {
         Ok(())
     }
 
+    /// Returns whether a client is still waiting for the response.
+    pub fn is_open(&self) -> bool {
+        !matches!(self.progress, Progress::Ended) && !self.disconnected.is_cancelled()
+    }
+
     /// Ends the response with `last`. Returns false if the client has disconnected.
     pub fn finish(&mut self, last: Bytes) -> bool {
         self.end(last, Ending::Complete)
