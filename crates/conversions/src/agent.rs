@@ -45,7 +45,9 @@ use haltgate_protocol::validate::{
     reject, text_or_empty, visible_name,
 };
 use haltgate_state_machine::Owner;
-use haltgate_state_machine::command::{EndSession, Params, PreExec, Principal, Register};
+use haltgate_state_machine::command::{
+    ENCLOSING_SESSIONS_MAX, EndSession, Params, PreExec, Principal, Register,
+};
 use haltgate_state_machine::reply::{Registered, VerdictReply};
 use haltgate_state_machine::row::balance::BalanceStatus;
 use haltgate_state_machine::row::budget::UNLIMITED;
@@ -264,6 +266,7 @@ pub fn pre_exec(
         appears_read_only: loops::appears_read_only(message).then_some(true),
         attempt: optional("attempt", &message.attempt, AttemptToken::parse)?,
         follow_approval: message.follow_approval,
+        enclosing: enclosing_sessions(&message.enclosing_sessions)?,
         model: optional_name("model", &message.model)?,
         tokens: (message.estimated_tokens > 0).then_some(message.estimated_tokens),
         model_call,
@@ -293,6 +296,17 @@ fn attributes_digest(message: &proto::PreExecRequest) -> Option<Digest> {
             .optional_text("project_dir", &message.project_dir)
             .digest()
     })
+}
+
+/// Parses the IDs of enclosing sessions. Returns `None` for an empty list.
+fn enclosing_sessions(ids: &[String]) -> Result<Option<Vec<SessionId>>, ValidationError> {
+    const FIELD: &str = "enclosing_sessions";
+    max_items(FIELD, ids.len(), ENCLOSING_SESSIONS_MAX.into())?;
+    let parse =
+        |id: &String| SessionId::parse(id).or_else(|_| reject(FIELD, "must contain only session IDs"));
+    (!ids.is_empty())
+        .then(|| ids.iter().map(parse).collect())
+        .transpose()
 }
 
 /// Parses an optional absolute path. Returns `None` for an empty string.

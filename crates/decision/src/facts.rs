@@ -122,7 +122,8 @@ macro_rules! fact_table {
             40 operation_not_allowed: bool, simulated = true;
             /// P2: the model of a model call is not in `allowed_models`.
             41 model_not_allowed: bool, simulated = true;
-            /// R5, R5b: set if a model call does not fit the guard's `max_cost` or `max_tokens`.
+            /// R5, R5b: set if a model call does not fit the guard's `max_cost` or `max_tokens`, or if
+            /// a call does not fit the budget of an enclosing run.
             48 limit_shortfall: Option<Shortfall>, simulated = true;
             /// Q2: a budget that matches the call does not cover it.
             49 budget_exceeded: bool, simulated = true;

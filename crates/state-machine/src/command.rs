@@ -364,6 +364,8 @@ haltgate_decision::stored! {
         7 secret: Option<Digest>,
         /// The latest expiry time that the caller's certificate or JWT permits, if it presented one.
         8 expires_at_most: Option<Timestamp>,
+        /// Other sessions whose run budgets also pay for the child's calls.
+        9 enclosing: Option<Vec<SessionId>>,
     }
 
     /// The idempotency key of a command, with a digest that a retry must match.
@@ -430,6 +432,8 @@ haltgate_decision::stored! {
         24 appears_read_only: Option<bool>,
         /// The tags that the caller supplies for this call. A team or a user is ignored.
         25 attribution: Option<Box<Attribution>>,
+        /// Other sessions whose run budgets also pay for the call.
+        30 enclosing: Option<Vec<SessionId>>,
     }
 
     /// A request to a language model. The output limits apply to each candidate, and are in
@@ -475,6 +479,9 @@ haltgate_decision::stored! {
     }
 }
 
+/// The most enclosing sessions of a call. Each adds a balance to its hold.
+pub const ENCLOSING_SESSIONS_MAX: u8 = 16;
+
 impl PreExec {
     /// Returns whether the call is [exclusive](crate::row::CallOwner::is_exclusive).
     pub fn is_exclusive(&self) -> bool {
@@ -505,6 +512,7 @@ impl PreExec {
             attempt: None,
             subagent: None,
             conversation: None,
+            enclosing: None,
             appears_read_only: None,
             follow_approval: false,
             model: None,

@@ -167,8 +167,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
                 halts.all.iter().for_each(|halt| check.halt(scope, halt))
             }
             (
-                Key::Balance(BalanceId::Scope(ScopeId::Session(id)))
-                | Key::Nonces(id, _)
+                Key::Nonces(id, _)
                 | Key::PrunedCall(id, ..)
                 | Key::Conversation(id, _)
                 | Key::ConversationIndex(id, _)

@@ -12,6 +12,7 @@ pub(crate) mod credential;
 pub(crate) mod dedup;
 pub(crate) mod denied_usage;
 pub(crate) mod detectors;
+pub(crate) mod enclosing_runs;
 pub(crate) mod engage;
 pub(crate) mod facts;
 pub(crate) mod guard_audit;

@@ -6,7 +6,7 @@ use haltgate_protocol::proto::shackle::v1 as proto;
 use haltgate_protocol::validate::{ValidationError, reject};
 use haltgate_state_machine::command::{Delegate, Principal};
 
-use crate::agent::session_id;
+use crate::agent::{enclosing_sessions, session_id};
 use crate::guard_config::setting::Setting;
 use crate::request_fingerprint::Fingerprint;
 
@@ -57,5 +57,6 @@ pub fn delegate(message: &proto::DelegateRequest, by: Principal) -> Result<Deleg
         max_level: message.max_level,
         secret,
         expires_at_most: None,
+        enclosing: enclosing_sessions(&message.enclosing_sessions)?,
     })
 }

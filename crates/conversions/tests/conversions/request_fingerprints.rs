@@ -158,6 +158,9 @@ fn check_delegation(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("ttl_seconds", Changed, |message| message.ttl_seconds = Some(1)),
             ("max_level", Changed, |message| message.max_level = Some(0)),
             ("secret", Changed, |message| message.secret = "a".repeat(43)),
+            ("enclosing_sessions", Unchanged, |message| {
+                message.enclosing_sessions = vec![text("ses_2")]
+            }),
         ],
     );
 }

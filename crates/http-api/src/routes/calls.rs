@@ -83,6 +83,9 @@ pub struct Call {
     /// Each approval can be used once.
     #[serde(default)]
     follow_approval: bool,
+    /// Up to 16 other sessions of the caller, whose run budgets also pay for the call.
+    #[serde(default)]
+    enclosing_sessions: Vec<String>,
     /// A random token (1 to 64 visible ASCII characters) for this attempt to execute the call.
     /// Repeat it on your own retries, and use a new one after a restart. It determines `replayed`
     /// in the response.
@@ -325,6 +328,7 @@ impl Call {
             model_call: self.model_call.map(Into::into),
             proposal: self.proposal.map(|proposal| Box::new((*proposal).into())),
             follow_approval: self.follow_approval,
+            enclosing_sessions: self.enclosing_sessions,
             subagent: self.subagent,
             cwd: self.cwd,
             project_dir: self.project_dir,

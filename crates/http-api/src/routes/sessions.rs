@@ -100,6 +100,9 @@ pub struct Delegation {
     /// 43 random ASCII letters or digits, from which the child's credential is built.
     #[serde(default)]
     secret: String,
+    /// Up to 16 other sessions of the caller, whose run budgets also pay for the child's calls.
+    #[serde(default)]
+    enclosing_sessions: Vec<String>,
 }
 
 /// A session that was opened by delegation.
@@ -257,6 +260,7 @@ pub async fn delegate(
         ttl_seconds: delegation.ttl_seconds.map(Count::saturating_u32),
         max_level: delegation.max_level.map(Count::saturating_u32),
         secret: delegation.secret,
+        enclosing_sessions: delegation.enclosing_sessions,
         request_id: client.required_request_id()?,
     };
     let child = client.call(request).await?;

@@ -26,6 +26,8 @@ pub struct BalanceView {
     /// Whether shadow mode suspends the limit for the caller. This is not stored, because other
     /// callers can share the balance.
     pub(crate) is_suspended: bool,
+    /// Whether this is the balance of a session that encloses the caller's.
+    pub(crate) is_enclosing: bool,
     /// Whether the row does not exist yet.
     pub(crate) is_new: bool,
     /// The reservation of the stored row, which its source has counted.
@@ -127,6 +129,7 @@ impl BalanceView {
             reserved: row.reserved,
             origin,
             is_suspended: false,
+            is_enclosing: false,
             is_new,
             stored_reservation: row.reservation(),
             was_exhausted: row.exhaustion.is_some(),

@@ -53,13 +53,15 @@ impl Check<'_> {
         });
     }
 
-    /// Checks that a hold was taken once from each balance, and only from those of its session.
+    /// Checks that a hold was taken once from each balance, and only from those that its session can use.
     pub(super) fn hold_balances(&mut self, id: &SessionId, number: u64, hold: &Hold) {
         let balances = BTreeSet::from_iter(hold.charges.iter().map(|charge| &charge.balance));
         let are_related = self.find_session(id).is_some_and(|session| {
             balances.iter().all(|balance| match balance {
                 BalanceId::Scope(ScopeId::Session(owner)) => {
-                    owner == id || session.ancestors().contains(owner)
+                    // An enclosing session may have been deleted.
+                    self.find_session(owner)
+                        .is_none_or(|owner| owner.organization == session.organization)
                 }
                 BalanceId::Scope(scope @ ScopeId::Agent(..)) => *scope == session.agent_scope(),
                 BalanceId::Scope(scope) => scope.organization() == Some(&session.organization),

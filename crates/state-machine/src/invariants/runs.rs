@@ -10,7 +10,7 @@ use super::Check;
 use crate::guard::run_limits::forbidden_setting;
 use crate::row::key::CallFingerprint;
 use crate::row::{BalanceId, Guard, Key, PendingAction, Row, Run, Session, Timer};
-use crate::scope::{GuardScope, RunId, Scope};
+use crate::scope::{GuardScope, RunId, Scope, ScopeId};
 
 impl<'a> Check<'a> {
     fn find_run(&self, id: &RunId) -> Option<&'a Run> {
@@ -41,6 +41,12 @@ impl<'a> Check<'a> {
                     };
                     self.find_run(id).and_then(Run::limit_layers) > Some(*layer)
                         && forbidden_setting(&unversioned).is_none()
+                }
+                (Key::Balance(BalanceId::Scope(ScopeId::Session(id))), Row::Balance(balance)) => {
+                    let is_latest =
+                        |row: &Row| matches!(row, Row::Run(run) if run.session.as_ref() == Some(id));
+                    self.find_session(id).is_some()
+                        || balance.run_budget.is_some() && self.rows.values().any(is_latest)
                 }
                 (Key::Session(id), Row::Session(session)) => self.agrees_with_run(id, session),
                 _ => true,

@@ -57,7 +57,7 @@ use crate::step::facts::{CallApproval, CallFacts, has_max_pending, rule_cost, ru
 use crate::step::model_call::{ModelPlan, is_budget_rule};
 use crate::step::retry::answer_retry;
 use crate::step::verdict_audit::{self, blocked_by};
-use crate::step::{approval, labels, outcomes, pending_actions, tree_counters, usage};
+use crate::step::{approval, enclosing_runs, labels, outcomes, pending_actions, tree_counters, usage};
 use crate::stops::Stops;
 
 const OLD_ID_EXPLANATION: &str = "The call's ID is so old that the call may already have run. If the call \
@@ -68,6 +68,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     not_negative_or_unset("estimated_cost", &call.estimate)?;
     let call = &*with_number_and_nonce(ctx, &session, call)?;
     check_shadow_access(ctx, &session, call)?;
+    let named = call.enclosing.as_deref().unwrap_or_default();
+    let enclosing = enclosing_runs::paying_sessions(ctx, &call.by, &session, named)?;
     let pending_calls = session.waiting.len();
     // `decided_call` is this call's own row, if it is pending and an approver has decided on it.
     // `same_number_call` is any other stored row with this number. It is usually an attempt of this
@@ -118,7 +120,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     }
     let (model, balances) = match is_halted {
         true => (None, BudgetCheck::own_only(ctx, call, &session, &path)?),
-        false => check_balances(ctx, call, &session, &path, &budgets, evaluation, &approval)?,
+        false => {
+            let loaded = BudgetCheck::load(ctx, call, &session, &path, &budgets, enclosing)?;
+            check_balances(loaded, call, &session, &path, evaluation, &approval)
+        }
     };
     let shortage = model.as_ref().and_then(|plan| plan.shortage.as_ref());
     let mut nonces = nonces(ctx, &call.session, call.nonce)?;
@@ -219,27 +224,25 @@ fn is_up_to_date(path: &GuardPath, budgets: &[SharedBudget], call: &PreExec) -> 
 /// Determines what the call would hold, and checks its balances. For a model call, this also
 /// chooses the output limit.
 fn check_balances<'c>(
-    ctx: &ApplyContext<'_>,
+    balances: BudgetCheck<'c>,
     call: &'c PreExec,
     session: &Record<Session>,
     path: &GuardPath,
-    budgets: &[SharedBudget],
     evaluation: &RuleEvaluation,
     approval: &CallApproval,
-) -> Result<(Option<ModelPlan<'c>>, BudgetCheck<'c>), Fault> {
-    let balances = BudgetCheck::load(ctx, call, session, path, budgets)?;
+) -> (Option<ModelPlan<'c>>, BudgetCheck<'c>) {
     let min_cost = rule_cost(path, &evaluation.matched);
     if let Some(request) = call.model_call.as_deref() {
         let approval = approval.approval.as_deref();
         let (plan, balances) = ModelPlan::new(balances, call, request, session, path, min_cost, approval);
-        return Ok((Some(plan), balances));
+        return (Some(plan), balances);
     }
     let demand = Demand {
         cost: path.price(&call.tool, call.estimate).max(min_cost),
         tokens: path.expected_tokens(call.tokens),
         ..Demand::default()
     };
-    Ok((None, balances.check(demand)))
+    (None, balances.check(demand))
 }
 
 /// Determines whether the call is new or a retry.
@@ -398,6 +401,10 @@ impl UnappliedDecision<'_> {
                 allowed_under: (verdict == Verdict::Allow).then(|| self.path.digest()),
                 succeeded: None,
                 denied_cost: None,
+                enclosing: call
+                    .enclosing
+                    .clone()
+                    .filter(|_| call.model_call.is_some() && verdict != Verdict::Allow),
                 attribution,
                 conversation,
                 supervision: match verdict {
@@ -692,7 +699,11 @@ impl UnappliedDecision<'_> {
                 (Reason::ToolNotAllowed, _) if call.model_call.is_none() => {
                     Some(format!("The guard does not allow the tool {}.", call.tool))
                 }
-                _ if budget.is_some() => budget.map(|view| balances.explain(view)),
+                _ if budget.is_some()
+                    || self.model.is_none() && denying.is_some_and(|view| view.is_enclosing) =>
+                {
+                    denying.map(|view| balances.explain(view))
+                }
                 _ => self
                     .model
                     .and_then(|plan| plan.explain(decision, call, self.path, balances.demand.cost)),

@@ -243,7 +243,7 @@ fn open(
     let mut session = Record::new(id.clone(), session);
     let previous = runs::enter(ctx, &mut session)?;
     balances::open_for_session(ctx, &id, &path);
-    run_limits::enter(ctx, &mut session, &path)?;
+    run_limits::enter(ctx, &mut session, &path, previous.as_ref())?;
     let opened = Detail::SessionOpened {
         guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
         shared_session: path.is_shared(),

@@ -133,7 +133,7 @@ pub(super) fn with_run_state<R: Rows>(rows: &R, mut session: Session) -> Result<
 }
 
 /// Returns a session's balance. If it has been deleted with the session, but the run has a budget,
-/// this returns a balance with that budget and the run's spend.
+/// this returns the balance of the run's latest session.
 pub(super) fn session_balance<R: Rows>(
     rows: &R,
     id: &SessionId,
@@ -145,9 +145,7 @@ pub(super) fn session_balance<R: Rows>(
     let (None, Some(budget), Some(run)) = (&balance, budget, session.run_id()) else {
         return Ok(balance);
     };
-    let limits = rows.get::<Run>(&run)?.and_then(|run| run.limits);
-    Ok(limits.map(|limits| Balance {
-        spent: limits.spent.nanos(),
-        ..Balance::new(budget)
-    }))
+    let latest = rows.get::<Run>(&run)?.and_then(|run| run.session);
+    let balance = latest.map_or(Ok(None), |latest| rows.get(&BalanceId::session(&latest)))?;
+    Ok(balance.or(Some(Balance::new(budget))))
 }

@@ -4,7 +4,8 @@
 //! reports can precede the final one.
 
 use haltgate_decision::{
-    ApprovalId, AttemptToken, Attribution, Digest, DurationNs, Keyword, NanoUsd, RequestId, ToolName,
+    ApprovalId, AttemptToken, Attribution, Digest, DurationNs, Keyword, NanoUsd, RequestId, SessionId,
+    ToolName,
 };
 
 use crate::principal::Principal;
@@ -74,6 +75,8 @@ haltgate_decision::stored! {
         18 denied_cost: Option<NanoUsd>,
         /// The call's attribution at the time of its verdict.
         19 attribution: Option<Box<CallAttribution>>,
+        /// The enclosing sessions of a model call without an ALLOW, which pay if it reports usage.
+        30 enclosing: Option<Vec<SessionId>>,
     }
 
     /// The team, the user and the tags of a call.

@@ -26,6 +26,8 @@ haltgate_decision::stored! {
         2 budget_owner: Option<SessionId>,
         /// The session's own ID, under which its guard is stored.
         3 session: SessionId,
+        /// The sessions outside the tree whose budgets also pay for the session's calls.
+        4 enclosing: Option<Vec<SessionId>>,
     }
 }
 

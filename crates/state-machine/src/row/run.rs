@@ -17,7 +17,7 @@
 
 use std::collections::BTreeSet;
 
-use haltgate_decision::{Digest, DurationNs, Labels, NanoUsd, SessionId, SessionKey, Timestamp};
+use haltgate_decision::{Digest, DurationNs, Labels, SessionId, SessionKey, Timestamp};
 
 use crate::principal::SessionOwner;
 use crate::row::counters::Counters;
@@ -84,8 +84,6 @@ haltgate_decision::stored! {
         /// What the run has used. It is out of date while a session is open, because that session
         /// continues the counts.
         2 used: Counters,
-        /// The amount that the ended sessions have spent or hold from the run's budget.
-        3 spent: NanoUsd,
     }
 
     /// Records that the kill switch is engaged for a run.

@@ -3,7 +3,7 @@
 
 use haltgate_audit::detail::BalanceReading;
 use haltgate_decision::facts::{Mode, Shortfall};
-use haltgate_decision::{NanoUsd, PerBillion, Reason, Timestamp};
+use haltgate_decision::{NanoUsd, PerBillion, Reason, SessionId, Timestamp};
 
 use crate::apply_context::ApplyContext;
 use crate::budget::BalanceView;
@@ -40,7 +40,8 @@ pub(crate) struct BudgetCheck<'c> {
     is_own_exclusive: bool,
     pub demand: Demand,
     pub blockers: Blockers,
-    /// Set if a model call does not fit the guard's `max_cost` or `max_tokens`.
+    /// Set if a model call does not fit the guard's `max_cost` or `max_tokens`, or if a call does
+    /// not fit the budget of an enclosing run.
     pub limit_shortfall: Option<Shortfall>,
     /// The first missing or invalid argument that a budget adds up.
     pub invalid_amount: Option<String>,
@@ -72,8 +73,14 @@ impl<'c> BudgetCheck<'c> {
         session: &Record<Session>,
         path: &GuardPath,
         budgets: &[SharedBudget],
+        enclosing: Vec<SessionId>,
     ) -> Result<Self, Fault> {
         let mut this = Self::new(call, scope_balances(&*ctx.rows, session, path)?);
+        for id in enclosing {
+            let mut view = BalanceView::of_scope(&*ctx.rows, ScopeId::Session(id))?;
+            view.is_enclosing = true;
+            this.balances.push(view);
+        }
         let (attributes, model) = (CallAttributes::new(session, path, Some(call)), call.model_names());
         let mut is_funded = ctx.cluster.allow_unbudgeted_organizations;
         for budget in budgets {
@@ -166,6 +173,9 @@ impl<'c> BudgetCheck<'c> {
             let is_left_to_decide = self.is_own_exclusive && self.own_index == Some(index);
             if !self.is_covered_by(view) && !is_left_to_decide {
                 self.blockers.add_balance(view);
+                if view.is_enclosing {
+                    self.limit_shortfall = Some(Shortfall::Overrun);
+                }
             }
         }
         self
@@ -222,7 +232,7 @@ impl<'c> BudgetCheck<'c> {
     pub fn denying_balance(&self, reason: &Reason) -> Option<&BalanceView> {
         let candidates = self.insufficient().filter(|view| match (reason, view.scope()) {
             (Reason::BudgetExhausted | Reason::BudgetOverrun, _) => {
-                self.own().is_some_and(|own| own.id() == view.id())
+                view.is_enclosing || self.own().is_some_and(|own| own.id() == view.id())
             }
             (Reason::BudgetExceeded, None)
             | (Reason::OrganizationQuotaExceeded, Some(ScopeId::Organization(_))) => true,
@@ -454,8 +464,8 @@ pub(crate) struct Headroom {
     /// The part of `unspent` that open holds reserve.
     pub held: i64,
     pub resets_at: Option<Timestamp>,
-    /// Whether `held` can include budgets that were delegated to other sessions.
-    pub can_delegate: bool,
+    /// Whether `held` consists only of budgets that were delegated to other sessions.
+    pub is_only_delegated: bool,
     pub is_rate_limit: bool,
 }
 
@@ -464,6 +474,7 @@ impl Headroom {
         let each = view.budget().and_then(|budget| budget.each.as_ref());
         Self {
             name: match (view.target(), each, view.value()) {
+                _ if view.is_enclosing => "budget of an enclosing run".to_owned(),
                 (BudgetTarget::Scope(ScopeId::Session(_)), ..) => "budget of this run".to_owned(),
                 (BudgetTarget::Scope(scope), ..) => format!("budget of {scope}"),
                 (BudgetTarget::Budget(id), None, _) => format!("budget {}", id.name),
@@ -477,7 +488,7 @@ impl Headroom {
             unspent: view.unspent(),
             held: view.unspent().saturating_sub(view.available()),
             resets_at: view.resets_at(),
-            can_delegate: view.is_session(),
+            is_only_delegated: view.is_session() && view.row.held == 0,
             is_rate_limit: view.is_rate_limit(),
         }
     }

@@ -14,6 +14,7 @@ use crate::row::{Call, Phase, Record, Session};
 use crate::step::approval;
 use crate::step::budget_check::BudgetCheck;
 use crate::step::dedup::mark_nonce_used;
+use crate::step::enclosing_runs::paying_sessions;
 use crate::step::overdraft::TOKEN_OVERDRAFT_MAX;
 use crate::stops::Stops;
 
@@ -59,7 +60,9 @@ pub(crate) fn prepare(
     let (budgets, _) = CallAttributes::new(session, path, Some(&request))
         .budgets(&*ctx.rows)?
         .unwrap_or_default();
-    let mut balances = BudgetCheck::load(ctx, &request, session, path, &budgets)?;
+    let named = call.enclosing.as_deref().unwrap_or_default();
+    let enclosing = paying_sessions(ctx, &report.by, session, named)?;
+    let mut balances = BudgetCheck::load(ctx, &request, session, path, &budgets, enclosing)?;
     // A caller that may not spend at all must not use up the budgets that it shares with others.
     let is_barred =
         was_stopped || balances.blockers.organization || balances.headrooms().any(|limit| limit.amount == 0);

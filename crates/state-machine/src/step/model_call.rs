@@ -132,7 +132,8 @@ impl<'c> ModelPlan<'c> {
         };
         // A delegated budget is held until its session ends, so waiting for it would not help.
         let has_open_calls = root.held.total_cost() > NanoUsd::ZERO;
-        let is_shared = |balance: &&Headroom| balance.held > 0 && (has_open_calls || !balance.can_delegate);
+        let is_shared =
+            |balance: &&Headroom| balance.held > 0 && (has_open_calls || !balance.is_only_delegated);
         let first_blocking = |tokens| {
             blocking(demand(tokens))
                 .chain(short_balances(tokens).filter(is_shared))
@@ -290,7 +291,7 @@ fn session_headrooms(session: &Session, guard: &Guard) -> Vec<Headroom> {
         unspent: amount.saturating_sub(spent),
         held,
         resets_at: None,
-        can_delegate: false,
+        is_only_delegated: false,
         is_rate_limit: false,
     };
     let cost = guard.max_cost.map(|max| {

@@ -1,9 +1,9 @@
 //! Stores the limits that a caller supplies for its run, and carries what the run has used from one
 //! session to the next (section 14.1 of the specification).
 //!
-//! The run's budget is enforced by the balance of its open session. That balance starts with the
-//! spend of the earlier sessions, including their open holds. If a call of an earlier session is
-//! settled later, the difference is added to that balance, or to the run if no session is open.
+//! The run's budget is enforced by the balance of its latest session, which is kept as long as the
+//! run. That balance starts with the spend of the earlier sessions, including their open holds. If
+//! one of those holds is settled later, the difference is added to it.
 //!
 //! A layer is one of the [guards](crate::Guard) that store a run's limits.
 //!
@@ -12,7 +12,7 @@
 //! busy agent drop the limits of a run that has just ended.
 
 use haltgate_audit::Kind;
-use haltgate_decision::NanoUsd;
+use haltgate_decision::{NanoUsd, SessionId};
 
 use crate::apply_context::ApplyContext;
 use crate::budget::session_balances::scope_balance;
@@ -61,14 +61,21 @@ pub(crate) fn enter(
     ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     path: &GuardPath,
+    previous: Option<&SessionId>,
 ) -> Result<(), Fault> {
     if session.limit_layers.is_none() {
         return Ok(());
     }
     let run = runs::of_session(ctx, session)?;
-    let RunLimits { used, spent, .. } = *run.and_then(|run| run.row.limits).unwrap_or_default();
+    let RunLimits { used, .. } = *run.and_then(|run| run.row.limits).unwrap_or_default();
     if let Some(budget) = path.run_limits().find_map(|limits| limits.budget) {
-        limit_balance(ctx, session, path, budget, spent)?;
+        let mut spent = 0;
+        if let Some(previous) = previous {
+            spent =
+                run_balance(ctx, previous)?.map_or(0, |balance| balance.spent.saturating_add(balance.held));
+            runs::remove_unused_balance(ctx, previous)?;
+        }
+        limit_balance(ctx, session, path, budget, NanoUsd::new(spent))?;
     }
     // The guards use the same counters, so only those that the limits need are continued.
     let needs = |is_set: fn(&Guard) -> bool| path.run_limits().any(is_set);
@@ -98,13 +105,27 @@ pub(crate) fn leave(ctx: &mut ApplyContext<'_>, session: &Record<Session>) -> Re
     let Some(mut run) = limited_run(ctx, session)? else {
         return Ok(());
     };
-    let balance = run_balance(ctx, session)?;
     let agent = ctx.rows.scope_state(&session.agent_scope())?.unwrap_or_default();
     let limits = run.limits.get_or_insert_default();
     limits.is_retained |= agent.limited_runs.unwrap_or(0) < LIMITED_RUNS_MAX;
     limits.used.clone_from(&session.counters);
-    limits.spent = NanoUsd::new(balance.map_or(0, |balance| balance.spent.saturating_add(balance.held)));
     runs::save(ctx, run)
+}
+
+/// Passes a change in what a session has spent or holds on to a later session of its run, if any.
+pub(crate) fn forward_spend(
+    ctx: &mut ApplyContext<'_>,
+    session: &SessionId,
+    change: NanoUsd,
+) -> Result<(), Fault> {
+    let latest = runs::of_session_id(ctx, session)?.and_then(|run| run.row.session);
+    if let Some(latest) = latest.filter(|latest| latest != session)
+        && let Some(mut balance) = run_balance(ctx, &latest)?
+    {
+        add_earlier_spend(&mut balance, change);
+        ctx.save(balance);
+    }
+    Ok(())
 }
 
 /// The amounts of a hold before a settlement.
@@ -127,7 +148,7 @@ impl BeforeSettlement {
         self.open.saturating_sub(hold.open)
     }
 
-    /// Adds the effect of the settlement to the run, if the call's session has already ended.
+    /// Adds the settlement to the run's counters, if the call's session has already ended.
     /// `hold` is the settled hold, and `tokens` are the tokens that were reported.
     pub fn carry_over(
         self,
@@ -143,24 +164,13 @@ impl BeforeSettlement {
             return Ok(());
         };
         let cost = hold.charged.saturating_sub(self.charged);
-        // The run already counts the part of the hold that was open as spent.
-        let spent = match run_balance(ctx, session)? {
-            Some(balance) if hold.charges.iter().any(|charge| charge.balance == balance.id) => {
-                cost.saturating_sub(self.released(hold))
-            }
-            Some(_) | None => NanoUsd::ZERO,
-        };
         let add = |sum: NanoUsd, amount| sum.saturating_add(amount).max(NanoUsd::ZERO);
         let Some(mut open) = runs::open_session(ctx, &run)? else {
             let limits = run.limits.get_or_insert_default();
-            (limits.spent, limits.used.cost) = (add(limits.spent, spent), add(limits.used.cost, cost));
+            limits.used.cost = add(limits.used.cost, cost);
             limits.used.tokens = limits.used.tokens.saturating_add(tokens);
             return runs::save(ctx, run);
         };
-        if let Some(mut balance) = run_balance(ctx, &open)? {
-            add_earlier_spend(&mut balance, spent);
-            ctx.save(balance);
-        }
         let path = GuardPath::for_session(&*ctx.rows, &open)?;
         if path.run_limits().any(|limits| limits.max_tokens.is_some()) {
             open.counters.tokens = open.counters.tokens.saturating_add(tokens);
@@ -182,8 +192,8 @@ fn limited_run(ctx: &ApplyContext<'_>, session: &Session) -> Result<Option<Recor
 }
 
 /// Loads the session's balance if it enforces the budget of a run.
-fn run_balance(ctx: &ApplyContext<'_>, session: &Record<Session>) -> Result<Option<Record<Balance>>, Fault> {
-    let balance = ctx.find::<Balance>(&BalanceId::session(&session.id))?;
+fn run_balance(ctx: &ApplyContext<'_>, session: &SessionId) -> Result<Option<Record<Balance>>, Fault> {
+    let balance = ctx.find::<Balance>(&BalanceId::session(session))?;
     Ok(balance.filter(|balance| balance.run_budget.is_some()))
 }
 

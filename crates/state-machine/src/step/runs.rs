@@ -18,7 +18,8 @@ use crate::principal::Principal;
 use crate::row::refusal::{AccessError, Refusal};
 use crate::row::session::PREDECESSORS_MAX;
 use crate::row::{
-    Fault, Halts, Read as _, Record, Run, ScopeState, Session, SessionStatus, SharedGuard, Timer,
+    Balance, BalanceId, Fault, Halts, Read as _, Record, Run, ScopeState, Session, SessionStatus,
+    SharedGuard, Timer,
 };
 use crate::scope::{RunId, Scope};
 use crate::step::guard_audit;
@@ -100,6 +101,28 @@ impl Target {
 /// Loads the run of a session, or returns `None` if the session has no key.
 pub(crate) fn of_session(ctx: &ApplyContext<'_>, session: &Session) -> Result<Option<Record<Run>>, Fault> {
     session.run_id().map(|id| ctx.find_or_default(&id)).transpose()
+}
+
+/// Loads the run of a session whose row may have been deleted.
+pub(crate) fn of_session_id(ctx: &ApplyContext<'_>, id: &SessionId) -> Result<Option<Record<Run>>, Fault> {
+    let run = match ctx.rows.get::<RunId>(id)? {
+        None => ctx.rows.session(id)?.and_then(|session| session.run_id()),
+        indexed => indexed,
+    };
+    run.map_or(Ok(None), |run| ctx.find(&run))
+}
+
+/// Deletes the balance of a deleted session, unless it still has the current spend of a run's budget.
+pub(crate) fn remove_unused_balance(ctx: &mut ApplyContext<'_>, id: &SessionId) -> Result<(), Fault> {
+    let Some(balance) = ctx.find::<Balance>(&BalanceId::session(id))? else {
+        return Ok(());
+    };
+    let is_current = balance.run_budget.is_some()
+        && of_session_id(ctx, id)?.is_some_and(|run| run.session.as_ref() == Some(id));
+    if !is_current && ctx.rows.session(id)?.is_none() {
+        ctx.remove::<Balance>(&balance.id);
+    }
+    Ok(())
 }
 
 /// Loads the run's open session, if it has one.
@@ -194,7 +217,8 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &RunId) -> Result<(), Fault
         ctx.remove::<SharedGuard>(&scope);
     }
     ctx.remove::<Run>(id);
-    Ok(())
+    run.session
+        .map_or(Ok(()), |latest| remove_unused_balance(ctx, &latest))
 }
 
 /// Updates the timer, the index entries and the agent's counts for a change from `old` to `new`.

@@ -19,7 +19,7 @@ use crate::guard::applicable_guards::GuardPath;
 use crate::row::delegation::credential_id;
 use crate::row::session::{EVICTED_SESSIONS_MAX, KEYED_SESSION_TTL};
 use crate::row::{
-    Balance, BalanceId, Credential, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester,
+    BalanceId, Credential, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester,
     SESSION_RETENTION, SESSION_STALE_AFTER, ScopeState, Session, SessionStatus, SharedGuard, Timer, Trip,
 };
 use crate::scope::{GuardScope, Scope, ScopeId};
@@ -367,11 +367,11 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
     if session.delegation.is_some() {
         remove_delegation(ctx, &session)?;
     }
-    ctx.remove::<Balance>(&BalanceId::session(&id));
     // A session has its own halt only if it had no key at the time, so no later session inherits it.
     halts::remove(ctx, &Scope::Session(id.clone()))?;
     ctx.delete_key(index_key(&session));
     ctx.remove::<Session>(&id);
+    runs::remove_unused_balance(ctx, &id)?;
     Ok(limit.saturating_sub(row_budget))
 }
 

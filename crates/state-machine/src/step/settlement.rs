@@ -10,8 +10,9 @@ use crate::budget::BalanceView;
 use crate::budget::matching::counts_model;
 use crate::budget::session_balances::use_reservations;
 use crate::row::budget::{CALL_TOKENS_MAX, Unit};
-use crate::row::{Fault, Hold, Unsettled};
-use crate::step::balances;
+use crate::row::{BalanceId, Fault, Hold, Unsettled};
+use crate::scope::ScopeId;
+use crate::step::{balances, run_limits};
 
 /// The most charges to ended periods that one audit entry describes.
 const CLOSED_PERIODS_MAX: usize = 8;
@@ -60,9 +61,8 @@ impl Settlement {
     /// ended, whose balances may have been deleted.
     pub fn apply(&self, ctx: &mut ApplyContext<'_>, hold: &mut Hold) -> Result<Vec<String>, Fault> {
         hold.charged = hold.charged.saturating_add(self.cost);
-        hold.open = hold
-            .open
-            .saturating_sub(NanoUsd::new(self.released(self.cost.nanos(), hold.open.nanos())));
+        let released_cost = NanoUsd::new(self.released(self.cost.nanos(), hold.open.nanos()));
+        hold.open = hold.open.saturating_sub(released_cost);
         hold.tokens_reported = hold
             .tokens_reported
             .saturating_add_unsigned(self.tokens)
@@ -70,7 +70,13 @@ impl Settlement {
         let (tokens, counts_argument) = (self.total_tokens(hold), self.counts_argument(hold));
         let (mut changed, mut closed) = (Vec::with_capacity(hold.charges.len()), Vec::new());
         for charge in hold.charges.iter_mut().filter(|charge| charge.counts) {
-            let Some(mut view) = BalanceView::load(&*ctx.rows, &charge.balance, ctx.now())? else {
+            let view = BalanceView::load(&*ctx.rows, &charge.balance, ctx.now())?;
+            if let BalanceId::Scope(ScopeId::Session(session)) = &charge.balance
+                && view.as_ref().is_none_or(|view| view.row.run_budget.is_some())
+            {
+                run_limits::forward_spend(ctx, session, self.cost.saturating_sub(released_cost))?;
+            }
+            let Some(mut view) = view else {
                 continue;
             };
             let unit = view.unit();

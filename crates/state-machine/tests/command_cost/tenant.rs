@@ -277,6 +277,7 @@ impl Tenant {
             max_level: None,
             secret: Some(Digest::sha256(b"secret")),
             expires_at_most: None,
+            enclosing: None,
         };
         self.send(Command::Delegate(delegate))
     }

@@ -387,6 +387,7 @@ impl Generator {
             max_level: request.is_multiple_of(4).then_some(1),
             secret: Some(digest(0)),
             expires_at_most: None,
+            enclosing: None,
         }))
     }
 

@@ -373,6 +373,7 @@ impl Script {
             has_error_signal: false,
             model_aliases: Default::default(),
             conversation: None,
+            enclosing: self.enclosing(args)?,
             appears_read_only: None,
             proposal: None,
             model_call: None,
@@ -409,7 +410,13 @@ impl Script {
             max_level: args.take_key("max_level").map(str::parse).transpose()?,
             secret: Some(haltgate_decision::Digest::sha256(b"secret")),
             expires_at_most: None,
+            enclosing: self.enclosing(args)?,
         })
+    }
+
+    fn enclosing(&self, args: &mut ArgumentConsumer<'_>) -> Result<Option<Vec<SessionId>>, ScriptError> {
+        let parse = |names: &str| names.split(',').map(|name| self.session(name)).collect();
+        args.take_key("inside").map(parse).transpose()
     }
 
     fn post_exec(&self, args: &mut ArgumentConsumer<'_>) -> Result<PostExec, ScriptError> {

@@ -31,7 +31,7 @@ use crate::row::{
 use crate::scope::{GuardScope, ScopeId};
 use crate::session_tree;
 use crate::step::counters_and_breaker::record_activity;
-use crate::step::{balances, guard_audit, session, user};
+use crate::step::{balances, enclosing_runs, guard_audit, session, user};
 use crate::stops::{Stops, denial};
 use crate::work_limit::{self, BRANCH_STEPS_MAX};
 
@@ -55,6 +55,8 @@ fn open(ctx: &mut ApplyContext<'_>, command: &Delegate, mut parent: Record<Sessi
         Some(budget) => budget_source(ctx, &ancestors, &path, budget)?,
         None => None,
     };
+    let named = command.enclosing.as_deref().unwrap_or_default();
+    let enclosing = enclosing_runs::paying_sessions(ctx, &command.by, &parent, named)?;
     check_capacity(ctx, &parent, &path)?;
     let id = new_session_id(ctx)?;
     let key_id = credential_id(&id).ok_or(InvalidError::SessionIdCollision)?;
@@ -88,6 +90,7 @@ fn open(ctx: &mut ApplyContext<'_>, command: &Delegate, mut parent: Record<Sessi
             session: id.clone(),
             expires_at,
             budget_owner: command.budget.map(|_| id.clone()).or(inherited_owner),
+            enclosing: Some(enclosing).filter(|ids| !ids.is_empty()),
         })),
         ..Session::new(
             parent.organization.clone(),

@@ -372,6 +372,7 @@ fn enter_child(world: &mut World, name: &str, budget: Option<i64>) {
         max_level: None,
         secret: None,
         expires_at_most: None,
+        enclosing: None,
     }));
     let Reply::Registered(child) = reply else {
         panic!("{reply:?}")

@@ -257,6 +257,7 @@ impl World {
             max_level: None,
             secret: Some(Digest::sha256(&[])),
             expires_at_most: None,
+            enclosing: None,
         }))
     }
 }
