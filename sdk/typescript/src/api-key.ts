@@ -6,20 +6,20 @@ const CLOCK_SKEW_MS = 60_000;
 
 /** An API key or a JWT, which can come from a file that another process replaces. */
 export class ApiKey {
-  readonly #file: string | undefined;
+  readonly file: string | undefined;
   #text: string;
 
   constructor(text: string | undefined, file?: string) {
     if (text && file) throw new TypeError("pass either apiKey or apiKeyFile, but not both");
     this.#text = file ? read(file) : validate(text ?? "", "apiKey");
     // A pipe can be read only once.
-    this.#file = file && statSync(file).isFile() ? resolve(file) : undefined;
+    this.file = file && statSync(file).isFile() ? resolve(file) : undefined;
   }
 
   /** Returns the key to send. */
   current(): string {
     try {
-      if (this.#file) this.#text = read(this.#file);
+      if (this.file) this.#text = read(this.file);
     } catch {
       // The file can be missing or empty while it is being replaced.
     }
@@ -28,7 +28,7 @@ export class ApiKey {
 
   /** Returns whether a rejected key has been replaced, or is due to be. */
   isOutdated(rejected: string): boolean {
-    if (!this.#file) return false;
+    if (!this.file) return false;
     const isDue = Number(claims(rejected)?.exp) * 1000 < Date.now() + CLOCK_SKEW_MS;
     return isDue || rejected !== this.current();
   }

@@ -157,11 +157,6 @@ export class Channel {
     this.#isRegistered = true;
   }
 
-  /** Whether the event stream delivers the halts of the session with this ID. */
-  isWatching(id: string): boolean {
-    return id === this.id && this.#watcher?.isStopped === false;
-  }
-
   /** The API key of a delegated session. */
   get credential(): string {
     return this.#credential;
@@ -302,22 +297,31 @@ export class Channel {
   /** Works like `ask`, but never releases the call. */
   async request(attempt: Attempt, waitMs: number, signal?: AbortSignal): Promise<Verdict> {
     signal?.throwIfAborted();
+    await this.prepare(signal, Boolean(attempt.fields.proposal));
+    const watcher = this.#watcher;
+    const verdict = await this.#decide(attempt, waitMs, signal);
+    if (verdict.reason !== "session_stale") return verdict;
+    await this.reopen(watcher);
+    return this.#decide(attempt, waitMs, signal);
+  }
+
+  /** Opens the session, and delivers the reports on which the next verdict depends. */
+  async prepare(signal?: AbortSignal, citesEvidence = false): Promise<void> {
     await this.open();
     // A call counts as evidence or as a success only once it is reported, so wait longer for that.
-    if (this.#awaitsReports || ("proposal" in attempt.fields && attempt.fields.proposal)) {
+    if (this.#awaitsReports || citesEvidence) {
       const reports = Promise.all(this.outbox.pending().map((report) => report.tried));
       await resolvesWithin(reports, this.transport.timeoutMs);
     }
     await this.#deliverReports(signal);
-    const watcher = this.#watcher;
-    const verdict = await this.#decide(attempt, waitMs, signal);
-    if (verdict.reason !== "session_stale") return verdict;
-    // The session missed its heartbeats, for example while this machine was suspended.
-    // Registering it again reactivates it, unless a concurrent call has already done so.
+  }
+
+  /** Reactivates a session that missed its heartbeats, for example while it was suspended. */
+  reopen(watcher = this.#watcher): Promise<void> {
+    // A concurrent call may already have done so.
     if (watcher === this.#watcher) this.#isRegistered = false;
     watcher?.stop();
-    await this.open();
-    return this.#decide(attempt, waitMs, signal);
+    return this.open();
   }
 
   /** Queues the outcome of a call. */
@@ -423,13 +427,18 @@ export class Channel {
       // A guard can keep returning HITL for an approved call, so each approval is awaited once.
       if (verdict.verdict !== "HITL" || !approval?.id || approval.id === awaited?.id)
         return verdict;
-      if (!(await this.#awaitApproval(attempt, verdict, deadline, signal))) return verdict;
+      if (!(await this.awaitApproval(attempt, verdict, deadline, signal))) return verdict;
       awaited = approval;
     }
   }
 
   /** Returns true if the verdict should be requested again, and false if the deadline passed. */
-  async #awaitApproval(attempt: Attempt, verdict: Verdict, deadline: number, signal?: AbortSignal) {
+  async awaitApproval(
+    attempt: Pick<Attempt, "fields" | "params">,
+    verdict: Verdict,
+    deadline: number,
+    signal?: AbortSignal,
+  ) {
     this.onPending?.();
     if (performance.now() >= deadline) return false;
     const approval = verdict.approval!;

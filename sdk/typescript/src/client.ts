@@ -1,7 +1,7 @@
 import type { ClientState } from "./channel.js";
 import type { HaltgateOptions } from "./client-options.js";
 import { Connections } from "./connections.js";
-import { checkOptions, warn } from "./errors.js";
+import { checkOptions } from "./errors.js";
 import { Outbox } from "./outbox.js";
 import { Session, type SessionOptions } from "./session.js";
 import { redeemTicket } from "./ticket.js";
@@ -61,15 +61,6 @@ export class Haltgate {
 
   /** Returns a session for one run of an agent, without contacting the cluster. */
   session(options: SessionOptions = {}): Session {
-    if (
-      (options.budget ?? options.limits?.budget_usd) &&
-      globalThis.process?.env.HALTGATE_PROXY_URL
-    ) {
-      warn(
-        "the budget of this session does not apply to the model requests that the enclosing " +
-          "`haltgate run` counts; use its option --budget, or start the program without it",
-      );
-    }
     return new Session(this.#state, options);
   }
 

@@ -65,7 +65,7 @@ export class Connections {
   readonly #protocols: string[];
   /** The current contents of the certificate files. */
   pem: Record<string, string>;
-  readonly #sources: [name: string, pathOrPem: string][] = [];
+  readonly sources: [name: string, pathOrPem: string][] = [];
   readonly #fetch: typeof globalThis.fetch;
   readonly #pools = new Map<string, Dispatcher>();
   #loadedAt = performance.now();
@@ -94,7 +94,7 @@ export class Connections {
       key: options.key ?? cert,
     })) {
       // The paths are absolute, because the process may change its directory before a reload.
-      if (source) this.#sources.push([name, isPem(source) ? source : resolve(source)]);
+      if (source) this.sources.push([name, isPem(source) ? source : resolve(source)]);
     }
     this.pem = this.#readPem();
     this.hasCustomFetch = options.fetch !== undefined;
@@ -196,7 +196,7 @@ export class Connections {
   /** Reads and validates the certificates. Returns `this.pem` itself if they have not changed. */
   #readPem(): Record<string, string> {
     const pem: Record<string, string> = {};
-    for (const [name, source] of this.#sources) {
+    for (const [name, source] of this.sources) {
       pem[name] = isPem(source) ? source : readFileSync(source, "utf8");
       if (!isPem(pem[name])) throw new TypeError(`invalid ${name}: ${source} is not a PEM file`);
     }
@@ -218,7 +218,7 @@ function parse(text: string): Endpoint {
   return { url, origin: parts.origin };
 }
 
-function isPem(text: string): boolean {
+export function isPem(text: string): boolean {
   return text.includes("-----BEGIN ");
 }
 
@@ -261,6 +261,12 @@ function withTls(
   };
 }
 
+/** Hides the next connection from msw and nock, which could refuse it or record its key. */
+export function withoutMocks<T>(connect: () => T): T {
+  const context = Reflect.get(globalThis, "__MSW_INTERNAL_CONNECTION_CONTEXT");
+  return context ? context.run(connect) : connect();
+}
+
 function keepUnreferenced(socket: Socket | null | undefined): void {
   // undici calls `ref` whenever the socket has a request.
   if (socket?.unref) socket.unref().ref = () => socket;
@@ -269,10 +275,12 @@ function keepUnreferenced(socket: Socket | null | undefined): void {
 function withoutKeepingAlive(connect: buildConnector.connector): buildConnector.connector {
   return (options, callback) => {
     // A direct connector returns its socket at once, and that of a proxy only passes it on.
-    const connecting: unknown = connect(options, (...result) => {
-      keepUnreferenced(result[1]);
-      callback(...result);
-    });
+    const connecting: unknown = withoutMocks(() =>
+      connect(options, (...result) => {
+        keepUnreferenced(result[1]);
+        callback(...result);
+      }),
+    );
     keepUnreferenced(connecting as Socket | undefined);
   };
 }

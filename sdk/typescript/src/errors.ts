@@ -124,6 +124,16 @@ export function abortedError(cause: string): Denied {
   return new Denied(message, { reason: "call_aborted", modelMessage: message });
 }
 
+/** Returns the error for a model request that cannot go through the proxy. */
+export function notMetered(what: string): Denied {
+  return new Denied(
+    `Haltgate cannot meter ${what}, so it was not sent; to count it yourself, get a call from ` +
+      "session.modelCall and make the request inside call.send, or exempt its URL with the " +
+      "option providers of init (not_metered)",
+    { reason: "not_metered" },
+  );
+}
+
 /** Returns an `Unavailable` with the standard message for the model. */
 export function unavailable(reason: string, detail: string): Unavailable {
   // A call that is only too large is not forbidden, so the model may try smaller ones.

@@ -5,7 +5,7 @@ import { Channel, type ClientState, newId } from "./channel.js";
 import { checkOptions, notify } from "./errors.js";
 import { guardFunction, type GuardOptions } from "./guard.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
-import { beginModelCall, checkOtherModel } from "./models/holds.js";
+import { beginModelCall } from "./models/holds.js";
 import { providerById } from "./models/routes.js";
 import { wrapClient } from "./models/wrap.js";
 import { buildOutcome, type Outcome } from "./outcome.js";
@@ -285,14 +285,9 @@ export class Session {
     return beginModelCall(this.channel, model, options, this.waitMs);
   }
 
-  /** @internal */
-  checkOtherModel(model: string, options: ModelCallOptions): Promise<void> {
-    return checkOtherModel(this.channel, model, options);
-  }
-
   /**
-   * Returns a copy of an `openai`, `@anthropic-ai/sdk` or `@google/genai` client that makes a
-   * `modelCall` for each request. The copy throws the errors of `modelCall`, and refuses requests
+   * Returns a copy of an `openai`, `@anthropic-ai/sdk` or `@google/genai` client whose requests
+   * this session pays for. The copy throws the errors of `modelCall`, and refuses requests
    * that it cannot meter with the reason `not_metered`.
    *
    * The option `provider` names the provider, such as `groq`, if the client's host does not show it.
@@ -304,8 +299,8 @@ export class Session {
     options: { subagent?: string | undefined; provider?: string | undefined } = {},
   ): T {
     checkOptions("wrap", options, ["subagent", "provider"]);
-    const provider = options.provider === undefined ? undefined : providerById(options.provider);
-    return wrapClient(client, this, { subagent: options.subagent, provider });
+    if (options.provider !== undefined) providerById(options.provider);
+    return wrapClient(client, { ...options, session: this });
   }
 
   /** Reports the outcome of a call that `ask` allowed. It is retried for up to a day. */

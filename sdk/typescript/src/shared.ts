@@ -6,6 +6,9 @@
  * affects a verdict in a variable of its own.
  */
 
+/** Whether this is Node.js itself, and not Bun, Deno or workerd. */
+export const IS_NODE = !/^(Bun|Deno|Cloudflare)/.test(Object(globalThis).navigator?.userAgent);
+
 /** Returns the value with this name, which the first copy that asks for it creates. */
 export function shared<T>(name: string, create: () => T): T {
   return ((globalThis as Record<symbol, unknown>)[Symbol.for(`haltgate.${name}`)] ??=

@@ -1,12 +1,7 @@
-/** The tags of sessions and of model requests. See docs/how-to/report-usage.md. */
-
-import { createHash } from "node:crypto";
-
-import { type Json, object, text } from "./models/json.js";
+/** The tags of sessions. See docs/how-to/report-usage.md. */
 
 export type Tags = Readonly<Record<string, string>>;
 
-const HEADER = "x-haltgate-tags";
 const MAX_TAGS = 16;
 const NAME = /^(?!\.)[\w.-]{1,32}$/;
 const VALUE = /^((?![/,=*])[!-~]){1,128}$/;
@@ -35,19 +30,4 @@ export function sessionTags(tags: Tags = {}, inherited?: Tags): Tags | undefined
     }
   }
   return entries.length > 0 ? Object.fromEntries(entries) : undefined;
-}
-
-/** Returns the tag for the end user that a model request names, as the proxy does. */
-export function endUserTags(body: Json): Tags | undefined {
-  const id = text(body.safety_identifier) || text(body.user) || text(object(body.metadata).user_id);
-  if (!id) return undefined;
-  if (VALUE.test(id)) return { end_user: id };
-  return { end_user: `sha256:${createHash("sha256").update(id).digest("hex").slice(0, 32)}` };
-}
-
-/** Adds a session's tags to the header that the proxy reads, and replaces those of the same name. */
-export function setTagsHeader(headers: Headers, tags: Tags): void {
-  const pairs = headers.get(HEADER)?.split(",") ?? [];
-  const kept = pairs.filter((pair) => pair && !Object.hasOwn(tags, pair.split("=")[0]!.trim()));
-  headers.set(HEADER, [...kept, ...Object.entries(tags).map((tag) => tag.join("="))].join(","));
 }

@@ -60,6 +60,8 @@ class Retryable extends Error {
 export class Transport {
   /** Whether the only endpoint is a private node, which does not come back after it has exited. */
   isPrivate = false;
+  /** The proxy inside the private node. */
+  nodeProxy: { url: string; directory?: string } | undefined;
   readonly timeoutMs: number;
   readonly responseTimeoutMs: number;
   readonly #maxVerdictAgeMs: number;

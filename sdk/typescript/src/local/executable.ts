@@ -8,6 +8,7 @@ import { fileURLToPath } from "node:url";
 
 const SERVER_PACKAGE = `haltgate-server-${process.platform}-${process.arch}`;
 export const INSTALL_HINT = `install it with \`npm install ${SERVER_PACKAGE}\``;
+const KEPT_VARIABLES = ["HALTGATE_GUARD_AUDIT_RECORD_ARGUMENTS", "HALTGATE_PROXY_URL"];
 // This is enough for the result of evaluating many thousands of calls.
 const MAX_OUTPUT_BYTES = 256 << 20;
 
@@ -65,8 +66,7 @@ export function findExecutable(): string {
 /** Returns the environment without the settings for another cluster. */
 export function cleanEnvironment(): NodeJS.ProcessEnv {
   const variables = Object.entries(process.env);
-  const isKept = (name: string) =>
-    !name.startsWith("HALTGATE_") || name === "HALTGATE_GUARD_AUDIT_RECORD_ARGUMENTS";
+  const isKept = (name: string) => !name.startsWith("HALTGATE_") || KEPT_VARIABLES.includes(name);
   return Object.fromEntries(variables.filter(([name]) => isKept(name)));
 }
 

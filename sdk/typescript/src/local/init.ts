@@ -14,7 +14,6 @@ import { getEnvironmentData, isMainThread, setEnvironmentData } from "node:worke
 
 import { current, currentRun } from "./current.js";
 import { checkOptions, warn } from "../errors.js";
-import { abortBackgroundRequests } from "../models/background.js";
 import { checkProviders, type NamedProviders } from "../models/routes.js";
 import type { Session } from "../session.js";
 import { sessionTags, type Tags } from "../tags.js";
@@ -262,8 +261,6 @@ export async function shutdown(): Promise<void> {
   current.root = undefined;
   if (root?.runtime.metersModels) interceptFetch({ isPermanent: false });
   const stop = async (run: Run) => {
-    // Their reports must arrive before the node stops.
-    abortBackgroundRequests();
     await Promise.allSettled([run.ready, run.end()]);
     await run.runtime.stop();
   };

@@ -1,5 +1,5 @@
 /**
- * The private node of local mode, which is the ordinary server running as a child process.
+ * The child processes: the private node of local mode, and the private proxy for a cluster.
  *
  * The node exits when its standard input closes. The operating system closes that pipe however this
  * process ends, so no exit handler or signal handler is needed, and the node is still running while
@@ -7,9 +7,15 @@
  */
 
 import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import type { Socket } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 
+import { type Connections, isPem } from "../connections.js";
 import { warn } from "../errors.js";
+import { warnOnce } from "../models/call.js";
+import { shared } from "../shared.js";
 import {
   cleanEnvironment,
   errorText,
@@ -32,10 +38,16 @@ export interface NodeAddress {
   readonly apiKey: string;
   readonly adminEnv: Readonly<Record<string, string>>;
   readonly executable: string;
+  readonly proxy: ProxyAddress;
 }
 
+/** The path of `url` can be a secret. Only the proxy of a child process has a `directory`. */
+export type ProxyAddress = { url: string; directory?: string };
+
 interface Announcement {
-  protocol: number;
+  protocol?: number;
+  proxy_url: string;
+  directory: string;
   url: string;
   api_key: string;
   admin_env: Record<string, string>;
@@ -46,22 +58,58 @@ export function administer<T>(node: NodeAddress, ...args: string[]): Promise<T> 
   return runCommand<T>(args, { executable: node.executable, env: node.adminEnv });
 }
 
-export class PrivateNode {
+/** Returns this thread's proxy for a cluster, which starts unless it is running. */
+export function privateProxy({ endpoints, apiKey, sources }: Connections): Promise<ProxyAddress> {
+  const proxies = shared("privateProxies", () => new Map<string, Promise<ProxyAddress>>());
+  const urls = endpoints.map(({ url }) => url);
+  const sdk = { urls, api_key_file: apiKey?.file, ...Object.fromEntries(sources) };
+  const key = JSON.stringify(sdk);
+  const start = async () => {
+    findExecutable();
+    // The proxy reads certificates only from files.
+    const texts = sources.filter(([, source]) => isPem(source));
+    const directory = texts.length > 0 ? mkdtempSync(join(tmpdir(), "haltgate-")) : "";
+    try {
+      for (const [name, pem] of texts)
+        writeFileSync((Object(sdk)[name] = join(directory, name)), pem);
+      const input = `${JSON.stringify({ sdk })}\n`;
+      return (await new PrivateServer(["private-proxy"], input, () => proxies.delete(key)).ready())
+        .proxy;
+    } finally {
+      if (directory) rmSync(directory, { recursive: true });
+    }
+  };
+  if (!proxies.has(key))
+    proxies
+      .set(key, start())
+      .get(key)!
+      .catch(() => proxies.delete(key));
+  return proxies.get(key)!;
+}
+
+export function warnAboutOpenRequests(count: number): void {
+  const subject = count === 1 ? "1 model request is" : `${count} model requests are`;
+  if (count) warn(`${subject} still open, and will be charged when the provider has answered`);
+}
+
+export class PrivateServer {
   readonly #executable = findExecutable();
   readonly #child: ChildProcessWithoutNullStreams;
   readonly #exited: Promise<void>;
   #errors = "";
   #isServing = false;
 
-  constructor(dataDir: string | undefined, hasConsole: boolean) {
-    const args = ["private-node"];
-    if (dataDir) args.push(`--data-dir=${dataDir}`);
-    if (hasConsole) args.push("--console");
+  constructor(
+    args: string[],
+    input = "",
+    private readonly onExit?: () => void,
+  ) {
     // The node gets its own process group, because Ctrl+C must reach only the program.
     const child = spawn(this.#executable, args, { detached: true, env: cleanEnvironment() });
     this.#child = child;
     child.on("error", (error) => (this.#errors = error.message));
     child.stdin.on("error", () => {});
+    if (input) child.stdin.write(input);
     child.stderr.setEncoding("utf8").on("data", (text: string) => {
       this.#errors = (this.#errors + text).slice(-MAX_ERROR_LENGTH);
     });
@@ -70,9 +118,9 @@ export class PrivateNode {
 
   /** Waits until the node can give verdicts. It then no longer keeps the program alive. */
   async ready(): Promise<NodeAddress> {
-    const line = await this.#killAfter(START_TIMEOUT_MS, this.#firstLine());
+    const line = await this.#killAfter(START_TIMEOUT_MS, this.#nextLine());
     const announcement = tryParse<Announcement>(line);
-    if (announcement?.protocol !== PROTOCOL) {
+    if (!announcement?.proxy_url || (announcement.protocol ?? PROTOCOL) !== PROTOCOL) {
       await this.stop();
       const reason = line
         ? `the executable does not match this version of the SDK; ${INSTALL_HINT}`
@@ -84,17 +132,24 @@ export class PrivateNode {
     for (const pipe of [child.stdin, child.stdout, child.stderr]) (pipe as Socket).unref();
     child.unref();
     const { url, api_key: apiKey, admin_env: adminEnv } = announcement;
-    return { url, apiKey, adminEnv, executable: this.#executable };
+    const proxy = { url: announcement.proxy_url, directory: announcement.directory };
+    return { url, apiKey, adminEnv, proxy, executable: this.#executable };
   }
 
-  /** Stops the node and waits until it has exited. */
-  stop(): Promise<void> {
+  /** Stops the node and waits until it has exited, unless it still has open requests. */
+  async stop(): Promise<void> {
+    // A second call must not kill a node that is finishing its requests.
+    if (this.#child.stdin.destroyed) return;
     this.#isServing = false;
     this.#child.stdin.destroy();
-    return this.#killAfter(STOP_TIMEOUT_MS, this.#exited);
+    const line = await this.#killAfter(STOP_TIMEOUT_MS, this.#nextLine());
+    const { open_requests: count, warnings = [] } = Object(tryParse(line));
+    for (const warning of warnings) warnOnce(warning);
+    if (count) warnAboutOpenRequests(count);
+    else await this.#killAfter(STOP_TIMEOUT_MS, this.#exited);
   }
 
-  #firstLine(): Promise<string> {
+  #nextLine(): Promise<string> {
     let output = "";
     return new Promise((resolve) => {
       this.#child.stdout.setEncoding("utf8").on("data", (text: string) => {
@@ -112,6 +167,7 @@ export class PrivateNode {
 
   #onExit(): void {
     if (!this.#isServing) return;
+    if (this.onExit) return this.onExit();
     warn(`the private node has exited (${this.#exitReason()}), so every call is denied`);
   }
 

@@ -8,7 +8,7 @@ import type { Transport } from "../transport.js";
 import { type Approver, serveWorkers } from "./approvals.js";
 import { deleteGuards, type GuardSources, storeGuards } from "./stored-guards.js";
 import { hasPrices, type Limits } from "./limits.js";
-import { type NodeAddress, PrivateNode } from "./private-node.js";
+import { type NodeAddress, PrivateServer } from "./private-node.js";
 
 // A busy laptop is slow, and there is no other node to fail over to.
 const LOCAL_TIMEOUT_MS = 10_000;
@@ -26,7 +26,7 @@ export class Runtime {
   /** Whether the node is known to have no prices of its own, so that a budget may be unused. */
   lacksPrices = false;
   readonly #warnings = new Set<string>();
-  #process: PrivateNode | undefined;
+  #process: PrivateServer | undefined;
   #stopServingWorkers: (() => void) | undefined;
 
   constructor(
@@ -47,7 +47,10 @@ export class Runtime {
     hasConsole: boolean,
     sources: GuardSources,
   ): Promise<Limits[]> {
-    this.#process = new PrivateNode(dataDir, hasConsole);
+    const args = ["private-node"];
+    if (dataDir) args.push(`--data-dir=${dataDir}`);
+    if (hasConsole) args.push("--console");
+    this.#process = new PrivateServer(args);
     const node = await this.#process.ready();
     if (this.approver) this.#stopServingWorkers = serveWorkers(node, this.approver);
     this.connect(node);
@@ -65,6 +68,7 @@ export class Runtime {
     const { connections } = this.transport;
     connections.endpoints[0] = { ...connections.endpoints[0]!, url, socketPath };
     connections.apiKey = new ApiKey(apiKey);
+    this.transport.nodeProxy = node.proxy;
     this.node = node;
   }
 

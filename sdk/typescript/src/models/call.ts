@@ -7,43 +7,32 @@
  */
 
 import { warn } from "../errors.js";
+import { tokenCount } from "../outcome.js";
 import { shared } from "../shared.js";
 import type { Wait } from "../units.js";
 import type { Verdict } from "../verdict.js";
-import { ESTIMATE_WARNING, LIMIT_ERRORS, WHOLE_LIMIT_WARNING } from "./constants.js";
-import { type Json, tokenCount } from "./json.js";
-import { withOwner } from "./owner.js";
+import { withStep } from "./step.js";
 import type { Usage } from "./usage.js";
+
+type Json = Record<string, unknown>;
 
 /** @internal The output limit that is reserved if the caller has none. */
 export const DEFAULT_OUTPUT_TOKENS = 16_384;
-/** @internal Matches the messages with which providers reject an output limit. */
-export const LIMIT_ERROR = new RegExp(
-  // An underscore can separate any two words.
-  LIMIT_ERRORS.map((part) => [...part].join("_?")).join("|"),
-  "i",
-);
+const WHOLE_LIMIT_WARNING =
+  "a model call ended without its usage, so Haltgate charges its whole output limit, which can be " +
+  "far more than the provider bills; to charge less, pass your own estimate to call.done";
 // These are the limits of the HTTP API.
 const MAX_DETAILS = 32;
 const MAX_PRICE_CONTEXT = 8;
 const MAX_NAME_BYTES = 64;
 const MAX_MODEL_BYTES = 256;
 
-// How often each warning has occurred, and when it may be logged again.
-const warnings = shared("costWarnings", () => new Map<string, { count: number; due: number }>());
+const warnings = shared("costWarnings", () => new Set<string>());
 
 /** @internal Logs a warning unless this process has already logged it. */
 export function warnOnce(message: string): void {
-  if (!warnings.has(message)) warnEachTime(message);
-}
-
-/** @internal Logs the first ten occurrences of a warning, and then at most one per minute. */
-export function warnEachTime(message: string): void {
-  const state = warnings.get(message) ?? { count: 0, due: 0 };
-  warnings.set(message, state);
-  if (++state.count > 10 && performance.now() < state.due) return;
-  state.due = performance.now() + 60_000;
-  warn(state.count > 1 ? `${message} (${state.count} times so far)` : message);
+  if (!warnings.has(message)) warn(message);
+  warnings.add(message);
 }
 
 /** The options of `Session.modelCall`. */
@@ -105,15 +94,13 @@ export interface Hold {
   readonly verdict: Verdict;
   /** Is aborted when the session is halted or ends. */
   readonly signal: AbortSignal;
-  /** Calls `onHalt` on a halt that the session no longer sees. Returns a function that stops this. */
-  pollForHalt(onHalt: () => void): () => void;
   /** Stops renewing the hold and sends the report, which is queued if that fails. */
   settle(outcome: Json): Promise<void>;
 }
 
 /** Reports calls that the application has dropped, so that their holds are not renewed forever. */
 const dropped = new FinalizationRegistry<[Hold, Json]>(([hold, outcome]) => {
-  if (outcome.tokens_out) warnEachTime(WHOLE_LIMIT_WARNING);
+  if (outcome.tokens_out) warnOnce(WHOLE_LIMIT_WARNING);
   void hold.settle(outcome);
 });
 
@@ -137,8 +124,6 @@ export class ModelCall {
   readonly maxOutputTokens: number;
   /** Is aborted, with `RunStopped` as its reason, when the session is halted or ends. */
   readonly signal: AbortSignal;
-  /** @internal Returns the usage of the response so far, which an interrupted call is charged. */
-  currentUsage: (() => Usage) | undefined;
   readonly #options: ModelCallOptions;
   readonly #hold: Hold;
   #report: Promise<void> | undefined;
@@ -156,27 +141,15 @@ export class ModelCall {
     dropped.register(this, [hold, this.#outcome(this.#heldUsage())], this);
   }
 
-  /** @internal Whether the call has ended. */
-  get isReported(): boolean {
-    return this.#report !== undefined;
-  }
-
-  /** @internal See `Hold.pollForHalt`. */
-  pollForHalt(onHalt: () => void): () => void {
-    return this.#hold.pollForHalt(onHalt);
-  }
-
   /** Calls `request`, whose requests this call stands for. They are neither metered nor refused. */
   send<T>(request: () => T | PromiseLike<T>): Promise<T> {
-    return withOwner(undefined, request);
+    return withStep({ isOpen: true }, request);
   }
 
   /** Reports the tokens that the request used. Unusable counts are corrected. */
   done(usage: Usage): Promise<void> {
     // A JavaScript caller can pass the missing usage of a response, which must not be free.
     const hasCounts = usage?.inputTokens !== undefined || usage?.outputTokens !== undefined;
-    // An application that passes its own estimate needs no warning.
-    if (this.currentUsage) this.#warnIfEstimated(usage);
     return hasCounts ? this.#settle(this.#outcome(usage)) : this.interrupted();
   }
 
@@ -192,8 +165,8 @@ export class ModelCall {
    * @param error The error that ended the request, if there is one.
    */
   interrupted(error?: unknown): Promise<void> {
-    const usage = this.currentUsage?.() ?? this.#heldUsage();
-    this.#warnIfEstimated(usage);
+    const usage = this.#heldUsage();
+    if (usage.outputTokens && !this.#report) warnOnce(WHOLE_LIMIT_WARNING);
     // Only the type is reported, because a provider's message can quote the prompt.
     const hasFailed = error instanceof Error && error.name !== "AbortError";
     const failure = hasFailed ? { ok: false, error: error.name } : {};
@@ -202,12 +175,6 @@ export class ModelCall {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.interrupted();
-  }
-
-  #warnIfEstimated({ estimated, outputTokens }: Usage): void {
-    if (!estimated || !outputTokens || this.#report) return;
-    if (outputTokens >= this.maxOutputTokens) warnEachTime(WHOLE_LIMIT_WARNING);
-    else warnOnce(ESTIMATE_WARNING);
   }
 
   #heldUsage(): Usage {

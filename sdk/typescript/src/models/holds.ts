@@ -1,7 +1,8 @@
 /** Obtains, renews and settles the holds of model calls. */
 
-import { type Attempt, type Channel, ENCLOSING_RUN } from "../channel.js";
-import { checkOptions, Denied, denialError, RunStopped, stopsRun, Unavailable } from "../errors.js";
+import type { Attempt, Channel } from "../channel.js";
+import { checkOptions, Denied, denialError, Unavailable } from "../errors.js";
+import { tokenCount } from "../outcome.js";
 import { resolvesWithin, sessionPath, sleep } from "../transport.js";
 import { parseWait } from "../units.js";
 import { parseVerdict, type Verdict } from "../verdict.js";
@@ -12,8 +13,6 @@ import {
   type ModelCallOptions,
   warnOnce,
 } from "./call.js";
-import { pollForHalt } from "./halt-poll.js";
-import { isEmpty, tokenCount } from "./json.js";
 
 const OPTIONS = [
   ...["inputTokens", "maxOutputTokens", "minOutputTokens", "provider", "subagent", "candidates"],
@@ -57,20 +56,15 @@ export async function beginModelCall(
   return new ModelCall(model, options, await authorize(channel, model, options, waitMs));
 }
 
-/** Throws `Denied` unless a request may also use `model` without approval. This holds nothing. */
-export async function checkOtherModel(
-  channel: Channel,
-  model: string,
-  { provider, tags, signal }: ModelCallOptions,
-): Promise<void> {
-  const model_call = { provider, input_tokens: 0, max_output_tokens: 0 };
-  const attempt = channel.newAttempt({ model, tags, model_call, dry_run: true });
-  const verdict = await channel.request(attempt, 0, signal);
-  if (verdict.reasonClass === "allowed") return;
-  const reason = verdict.reason.replace(/^dry_run:/, "");
-  const message = `Haltgate refused this request, because it also uses the model ${model}`;
-  const type = stopsRun(verdict) ? RunStopped : Denied;
-  throw new type(`${message} (${reason})`, { reason, verdict });
+/** Returns the milliseconds after which a rate limit admits a call, or 0 for any other error. */
+export function rateLimitDelay(error: unknown): number {
+  const {
+    reason,
+    reasonClass,
+    retryAfterMs = 0,
+  } = (error instanceof Denied && error.verdict) || {};
+  const isWindow = reason === "budget_exceeded" && reasonClass === "temporary";
+  return isWindow || reason === "rate_exceeded" ? retryAfterMs : 0;
 }
 
 /** Returns a call that only serves to report a request that was sent and then denied. */
@@ -82,7 +76,7 @@ export async function adoptDenial(
 ): Promise<ModelCall> {
   const options = { inputTokens: 1, maxOutputTokens: 0, provider };
   const attempt = { ...channel.newAttempt({}), session: channel.id };
-  if (!verdict || verdict.blockedBy === ENCLOSING_RUN) {
+  if (!verdict) {
     // The cluster has no such denial. It accepts the usage of a new call with any verdict.
     const { id, session, token } = attempt;
     const body = JSON.stringify({ model, model_call: requestFields(options), attempt: token });
@@ -116,15 +110,6 @@ async function authorize(
     }
     try {
       const verdict = await channel.ask(attempt, waitMs, signal);
-      if (verdict.blockedBy === ENCLOSING_RUN) {
-        // The cluster can neither wait for this budget nor lower the limit to it.
-        const least = request.min_output_tokens ?? request.max_output_tokens;
-        const granted = verdict.maxOutputTokens;
-        const deadline = start + (granted > least ? PREFER_MS : GIVE_UP_MS);
-        if (await waitForRelease(channel, deadline, signal)) continue;
-        request.max_output_tokens = Math.max(least, Math.floor(granted / 2));
-        if (granted > least) continue;
-      }
       if (!verdict.allowed) throw denialError(verdict, { isModelCall: true });
       return openHold(channel, attempt, verdict);
     } catch (error) {
@@ -136,19 +121,9 @@ async function authorize(
   }
 }
 
-/** Waits until a model call under an enclosing budget has ended, and returns whether one has. */
-async function waitForRelease(channel: Channel, deadline: number, signal: AbortSignal | undefined) {
-  const count = () => channel.enclosing?.openModelCalls() ?? 0;
-  for (let open = count(); open > 0 && performance.now() < deadline; open = count()) {
-    await sleep(MIN_BACKOFF_MS, { signal });
-    if (count() < open) return true;
-  }
-  return false;
-}
-
 /** Returns the field `model_call` of a verdict request. */
 function requestFields(options: ModelCallOptions) {
-  const { candidates = 1, cacheWrite, priceContext = {}, usageDetails = {} } = options;
+  const { candidates = 1, cacheWrite, priceContext, usageDetails } = options;
   const limit = tokenCount(options.maxOutputTokens ?? DEFAULT_OUTPUT_TOKENS);
   return {
     input_tokens: tokenCount(options.inputTokens),
@@ -160,9 +135,9 @@ function requestFields(options: ModelCallOptions) {
     context_reads: tokenCount(options.contextReads) || undefined,
     fee_nanos: tokenCount(options.feeNanos) || undefined,
     provider: options.provider || undefined,
-    price_context: isEmpty(priceContext) ? undefined : priceContext,
+    price_context: priceContext,
     hosted_tools: options.hostedTools?.length ? options.hostedTools : undefined,
-    usage_details: isEmpty(usageDetails) ? undefined : usageDetails,
+    usage_details: usageDetails,
   };
 }
 
@@ -175,7 +150,6 @@ function openHold(channel: Channel, attempt: Attempt, verdict: Verdict): Hold {
   return {
     verdict,
     signal: controller.signal,
-    pollForHalt: (onHalt) => pollForHalt(channel, attempt.session, onHalt),
     async settle(outcome) {
       untrack();
       renewer.delete(attempt);

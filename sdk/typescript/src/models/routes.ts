@@ -7,47 +7,15 @@
 
 import { PATH_SETS, type ProviderData, PROVIDERS } from "./provider-data.js";
 
-export type Api =
-  | "chat_completions"
-  | "completions"
-  | "responses"
-  | "compaction"
-  | "embeddings"
-  | "images"
-  | "speech"
-  | "transcription"
-  | "messages"
-  | "generate_content"
-  | "embed_content"
-  | "converse";
-
-/** What the URL of a metered request shows. */
-export interface Endpoint {
-  provider: ProviderData;
-  family: string;
-  api: Api;
-  /** The model or deployment, if the path names it. */
-  model: string | undefined;
-  /** Whether the response is streamed, if the path decides it. */
-  isStreamed: boolean | undefined;
-}
-
-/** A request is metered, has no cost of its own, or may have a cost that cannot be metered. */
-export type Route = Endpoint | "free" | "unsupported";
+/** A request is metered, free, outside the model API, or may have a cost that cannot be metered. */
+export type Route = "metered" | "free" | "outside" | "unsupported";
 
 /** The provider under each base URL that the application has named. `null` exempts a URL. */
 export type NamedProviders = Readonly<Record<string, string | null>>;
 
-// The path sets of a server whose provider is unknown, and the provider that it is assumed to be.
-const ASSUMED_PROVIDERS: Record<string, string> = {
-  azure_deployments: "azure",
-  openai: "openai",
-  anthropic: "anthropic",
-  gemini: "gemini",
-  gemini_files: "gemini",
-  vertex_anthropic: "vertex",
-  bedrock: "bedrock",
-};
+export const READS = ["GET", "HEAD", "DELETE", "OPTIONS"];
+// Any service can have a path such as Perplexity's `/agent`.
+const ASSUMED_SETS = Object.keys(PATH_SETS).filter((name) => name !== "perplexity");
 // These requests cancel work or obtain credentials.
 const FREE_PATH = /([/:]cancel|\/oauth\/token)$/;
 
@@ -69,11 +37,10 @@ export function providerOfHost(hostname: string): ProviderData | undefined {
 }
 
 /** Returns the provider whose base URL is the longest one that `url` is under. */
-export function namedProvider(named: NamedProviders, url: URL): ProviderData | null | undefined {
+export function namedProvider(named: NamedProviders, url: URL): string | null | undefined {
   const bases = Object.keys(named).filter((base) => isUnder(url.origin + url.pathname, base));
   const [base] = bases.sort((a, b) => b.length - a.length);
-  const id = base === undefined ? undefined : named[base];
-  return id == null ? id : providerById(id);
+  return base && named[base];
 }
 
 /** Returns a copy of the option `providers`, or throws a `TypeError`. */
@@ -91,14 +58,13 @@ export function isUnder(url: string, base: string): boolean {
 
 /** Classifies a request. `named` is the provider that the application has named for the URL. */
 export function route(method: string, url: URL, named?: ProviderData): Route {
-  if (["GET", "HEAD", "DELETE", "OPTIONS"].includes(method)) return "free";
   const path = url.pathname.replace(/\/$/, "");
   const own = providerOfHost(url.hostname);
   const provider = named ?? own;
   const isOwn = provider && provider === own;
   let found = isOwn ? routeOnOwnHost(provider, method, path) : undefined;
   if (!isOwn || provider.has_shared_hosts) found ??= routeByEnd(provider, method, path);
-  return found ?? (FREE_PATH.test(path) ? "free" : "unsupported");
+  return found ?? (READS.includes(method) || FREE_PATH.test(path) ? "outside" : "unsupported");
 }
 
 function routeOnOwnHost(provider: ProviderData, method: string, path: string): Route | undefined {
@@ -107,7 +73,7 @@ function routeOnOwnHost(provider: ProviderData, method: string, path: string): R
     const rest = compile(`${base}/**`).exec(path)?.groups?.rest;
     if (rest === undefined) continue;
     for (const set of sets) {
-      const found = routeInSet(set, provider, method, rest);
+      const found = routeInSet(set, method, rest);
       if (found) return found;
     }
     if (rest.length < closest.length) closest = { base, length: rest.length };
@@ -115,35 +81,29 @@ function routeOnOwnHost(provider: ProviderData, method: string, path: string): R
   // Under a base, only the patterns that start with that base apply.
   const isOutside = (pattern: string) =>
     pattern.split(" ").at(-1)!.startsWith(closest.base) && matches(pattern, method, path);
-  return provider.outside?.some(isOutside) ? "free" : undefined;
+  return provider.outside?.some(isOutside) ? "outside" : undefined;
 }
 
 function routeByEnd(named: ProviderData | undefined, method: string, path: string) {
-  const served = named && Object.values(named.bases).flat();
-  const sets = served ?? Object.keys(ASSUMED_PROVIDERS);
+  const sets = named ? Object.values(named.bases).flat() : ASSUMED_SETS;
   let free: Route | undefined;
   for (let start = 0; start >= 0; start = path.indexOf("/", start + 1)) {
     for (const set of sets) {
-      const provider = named ?? providerById(ASSUMED_PROVIDERS[set]);
-      const found = routeInSet(set, provider, method, path.slice(start));
+      const found = routeInSet(set, method, path.slice(start));
       // A prefix such as `/assistants` must not make a request to a model free.
-      if (typeof found === "object") return found;
+      if (found === "metered") return found;
       free ??= found;
     }
   }
   return free;
 }
 
-function routeInSet(name: string, provider: ProviderData, method: string, path: string) {
-  const { family, free = [], stored = [], metered = [] } = PATH_SETS[name]!;
-  if ([...free, ...stored].some((pattern) => matches(pattern, method, path))) return "free";
-  for (const own of method === "POST" ? metered : []) {
-    const match = compile(own.path).exec(path);
-    if (!match) continue;
-    const model = match.groups?.model?.replace(/%[0-7][\da-f]/gi, decodeURIComponent);
-    return { provider, family, api: own.api as Api, model, isStreamed: own.is_streamed };
-  }
-  return undefined;
+function routeInSet(name: string, method: string, path: string): Route | undefined {
+  const { free, metered } = PATH_SETS[name]!;
+  if (free.some((pattern) => matches(pattern, method, path))) return "free";
+  return method === "POST" && metered.some((own) => compile(own).test(path))
+    ? "metered"
+    : undefined;
 }
 
 function matches(pattern: string, method: string, path: string): boolean {
@@ -156,7 +116,7 @@ function compile(pattern: string, wildcard = "[^/:]*"): RegExp {
   if (!patterns.has(pattern)) {
     const parts: Record<string, string> = {
       "/**": "(?<rest>(?:/.*)?)",
-      "{model}": "(?<model>[^/]+)",
+      "{model}": "[^/]+",
       "*": wildcard,
       ".": "\\.",
     };

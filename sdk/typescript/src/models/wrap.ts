@@ -5,13 +5,12 @@
  * it. This package does not import the SDKs, so it recognizes their clients by their members.
  */
 
-import { Denied } from "../errors.js";
-import { meteredFetch, type MeteredFetchOptions, throwIfDenied } from "./fetch.js";
-import type { Fetch } from "./http-request.js";
-import { type Json, object } from "./json.js";
-import type { MeteringSession } from "./owner.js";
-import { notMetered } from "./request.js";
+import { Denied, notMetered } from "../errors.js";
+import { object } from "../json.js";
+import { type Fetch, meteredFetch, throwIfDenied } from "./fetch.js";
+import type { Payer } from "./target.js";
 
+type Json = Record<string, unknown>;
 type Meter = (inner: Fetch) => Fetch;
 
 /** The members of the OpenAI and Anthropic clients that metering uses. Some are private. */
@@ -38,12 +37,8 @@ const STREAM_HELPERS = [
 const FETCH_ARGUMENT = 5;
 
 /** Returns a metered copy of `client`, or throws `TypeError` if it is not supported. */
-export function wrapClient<T extends object>(
-  client: T,
-  session: MeteringSession,
-  options: MeteredFetchOptions,
-): T {
-  const meter: Meter = (inner) => meteredFetch(inner, () => session, options);
+export function wrapClient<T extends object>(client: T, payer: Payer): T {
+  const meter: Meter = (inner) => meteredFetch(inner, payer);
   if (hasMethods<Client>(client, "fetch", "withOptions", "makeRequest")) {
     return meterCopy(client.withOptions({}), meter) as T;
   }
