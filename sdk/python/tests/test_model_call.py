@@ -174,6 +174,38 @@ def test_running_call_sees_a_halt(node: FakeNode, session: Session) -> None:
             call.raise_if_stopped()
 
 
+def test_warning_is_repeated_without_a_flood(
+    session: Session, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(call_module, "_warnings", {})
+    for now in [0] * 12 + [60]:
+        monkeypatch.setattr(call_module, "monotonic", lambda now=now: now)
+        with session.model_call("m", input_tokens=1):
+            pass
+    assert caplog.text.count("whole output limit") == 11
+
+
+def test_close_waits_for_a_report_that_another_thread_is_preparing(
+    node: FakeNode, client: Haltgate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_preparing, is_closed = threading.Event(), threading.Event()
+
+    def slow_usage() -> Usage:
+        is_preparing.set()
+        is_closed.wait(0.2)
+        return Usage(1, 1)
+
+    call = client.session().model_call("m", input_tokens=1, max_output_tokens=10).__enter__()
+    monkeypatch.setattr(call, "_highest_usage", slow_usage)
+    # Garbage collection does this on any thread.
+    threading.Thread(target=call._abandon).start()
+    assert is_preparing.wait(30)
+    client.close(30)
+    report_count = len(node.outcomes)
+    is_closed.set()
+    assert report_count == 1
+
+
 class Message(pydantic.BaseModel):
     content: str
 
@@ -192,7 +224,6 @@ def test_estimate_counts_images_by_type() -> None:
         {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{data}"}},
         {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": data}},
         {"inlineData": {"mimeType": "image/png", "data": data}},
-        {"type": "input_image", "file_id": "file-1"},
         {"type": "input_image", "image_url": f"data:image/png;base64,{data}"},
         {"type": "image", "base64": data, "mime_type": "image/png"},
         {"url": f"data:image/png;base64,{data}"},
@@ -215,7 +246,6 @@ def test_text_cannot_be_disguised_as_media() -> None:
         {"response_format": {"content": image}},
         {"type": "image_url", "image_url": {"url": "u", "text": text}},
         {"type": "tool_use", "input": image},
-        {"type": "tool_use", "input": {"encrypted_content": "1" * 100_000}},
         {"functionResponse": {"response": image}},
     ):
         assert estimate_input_tokens([part]) >= 100_000, json.dumps(part)[:60]

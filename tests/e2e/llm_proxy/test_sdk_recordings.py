@@ -1,6 +1,6 @@
 """Replays recorded provider traffic through both SDKs, and compares them with the proxy.
 
-The SDKs see the real URLs, because the requests are diverted below their metering.
+The SDKs see the real URLs, because the replay server poses as the HTTPS proxy of their clients.
 """
 
 from __future__ import annotations
@@ -8,14 +8,18 @@ from __future__ import annotations
 import base64
 import json
 import re
+import ssl
 import subprocess
 from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import httpx
 import pytest
 from support.cluster import DevNode
+from support.host_certificates import HostCertificates
 from support.paths import ROOT
 from support.proxy_process import ProxyProcess, headers, issue_key, read_bytes
 from support.recordings import checks
@@ -94,7 +98,7 @@ def results(sdk: str, results_by_sdk: dict[str, list[Result]]) -> list[Result]:
 
 
 @pytest.fixture(scope="module")
-def results_by_sdk() -> dict[str, list[Result]]:
+def results_by_sdk(request: pytest.FixtureRequest) -> dict[str, list[Result]]:
     recordings = load(SELECTION)
     for recording in recordings:
         # JavaScript reads `1.0` as `1`, for which the estimate is two tokens lower.
@@ -108,10 +112,9 @@ def results_by_sdk() -> dict[str, list[Result]]:
             key = issue_key(node, "replay")
             for name, value in ("URL", node.url), ("CA", node.ca), ("API_KEY", key):
                 patch.setenv(f"HALTGATE_{name}", str(value))
-            exchanges = {
-                "Python": send_through_python(recordings),
-                "TypeScript": send_through_typescript(recordings),
-            }
+            senders = {"Python": send_through_python, "TypeScript": send_through_typescript}
+            selected = " ".join(item.name for item in request.session.items)
+            exchanges = {sdk: send(recordings) for sdk, send in senders.items() if sdk in selected}
             send_through_proxy(node, key, recordings)
             charges = checks.read_charges(node)
     return {
@@ -123,26 +126,33 @@ def results_by_sdk() -> dict[str, list[Result]]:
     }
 
 
+@contextmanager
+def https_proxy(recordings: list[Recording]) -> Iterator[tuple[ReplayServer, str]]:
+    """Provides a proxy that answers for the recorded hosts, and the path of their CA."""
+    certificates = HostCertificates(sorted({re.split("[:/]", each.base)[0] for each in recordings}))
+    with ReplayServer(certificates.context) as server:
+        yield server, certificates.ca
+    certificates.delete()
+
+
 def send_through_python(recordings: list[Recording]) -> list[tuple[Replay, Response | None]]:
-    replays = [Replay(recording, f"{recording.id}-python") for recording in recordings]
-    haltgate.init(default_rules=False)
-    try:
-        return [(replay, send(replay)) for replay in replays]
-    finally:
-        haltgate.shutdown()
-
-
-def send(replay: Replay) -> Response | None:
-    def answer(request: httpx.Request) -> httpx.Response:
-        path = request.url.raw_path.decode()
-        status, names, body = replay.answer(request.method, path, request.content)
-        return httpx.Response(status, headers=names, stream=httpx.ByteStream(body))
-
-    recording = replay.recording
-    url = f"https://{recording.base}{recording.path}"
-    with haltgate.run(key=replay.name), httpx.Client(transport=httpx.MockTransport(answer)) as http:
+    with https_proxy(recordings) as (server, ca):
+        replays = [server.add(recording, "python") for recording in recordings]
+        tls = ssl.create_default_context(cafile=ca)
+        haltgate.init(default_rules=False)
         try:
-            response = http.request(recording.method, url, content=recording.request)
+            with httpx.Client(proxy=server.url, verify=tls, timeout=90) as http:
+                return [(replay, send(http, replay)) for replay in replays]
+        finally:
+            haltgate.shutdown()
+
+
+def send(http: httpx.Client, replay: Replay) -> Response | None:
+    recording = replay.recording
+    url, name = f"https://{recording.base}{recording.path}", {"user-agent": replay.name}
+    with haltgate.run(key=replay.name):
+        try:
+            response = http.request(recording.method, url, content=recording.request, headers=name)
         except haltgate.Denied as denied:
             assert denied.reason == "not_metered", denied
             return None

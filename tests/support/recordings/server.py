@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import ssl
 import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -56,8 +57,10 @@ class ReplayServer(ThreadingHTTPServer):
 
     request_queue_size = 128
 
-    def __init__(self) -> None:
+    def __init__(self, tls: ssl.SSLContext | None = None) -> None:
+        """With `tls`, the server is also an HTTPS proxy that answers in place of every host."""
         super().__init__(("127.0.0.1", 0), _Handler)
+        self.tls = tls
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.replays: dict[str, Replay] = {}
 
@@ -83,6 +86,13 @@ class _Handler(BaseHTTPRequestHandler):
     def handle(self) -> None:
         with suppress(ConnectionError):
             super().handle()
+
+    def do_CONNECT(self) -> None:
+        assert self.server.tls
+        self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        self.close_connection = True
+        with suppress(OSError), self.server.tls.wrap_socket(self.request, server_side=True) as tls:
+            _Handler(tls, self.client_address, self.server)
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("content-length", 0)))

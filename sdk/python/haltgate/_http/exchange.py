@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from contextlib import suppress
@@ -29,10 +30,8 @@ T = TypeVar("T")
 DROPPED_HEADERS = (b"host", b"proxy-authorization")
 # An adapter's request waits this many seconds for a rate limit, as a provider's SDK would.
 _MAX_RATE_LIMIT_WAIT = 60.0
-_TLS_HINT = (
-    "; Haltgate's proxy always verifies the provider and has no client certificate, so give the "
-    "client a CA file, or send the request inside session.model_call"
-)
+is_exiting = threading.Event()
+"""Set when the exit of the program ends its session, which can break the requests of daemon threads."""
 
 
 class Exchange(ABC):
@@ -90,7 +89,8 @@ class Exchange(ABC):
 
     async def raise_if_stopped(self) -> None:
         """Explains a broken connection, because the proxy closes it to cut a response."""
-        await self._run_steps(check_stopped(self.target))
+        _end_thread_at_exit()
+        await self._run_steps(_check_stopped(self.target))
 
     def watch(self, chunks: Any) -> Iterator[bytes]:
         try:
@@ -125,9 +125,10 @@ class Exchange(ABC):
             for warning in json.loads(headers.get("x-haltgate-warnings", "[]")):
                 warn_once(warning)
             return response
+        _end_thread_at_exit()
         message = _message(await resolved(self.read(response)))
         if response.status == 502:
-            raise self.connection_error(message + _TLS_HINT * ("certificate" in message.lower()))
+            raise self.connection_error(message)
         denial = _denial(response.status, headers, message)
         return await self._run_steps(self._prepare_retry(denial, watcher))
 
@@ -175,7 +176,7 @@ class Exchange(ABC):
         return self._session._transport._run(steps)
 
 
-def check_stopped(target: Target) -> Steps[None]:
+def _check_stopped(target: Target) -> Steps[None]:
     """Raises `RunStopped` if the session is halted or has ended. Its own events may be late."""
     session = target.session
     reason = session.halted
@@ -192,13 +193,20 @@ def check_stopped(target: Target) -> Steps[None]:
         raise error from None
 
 
+def _end_thread_at_exit() -> None:
+    """Ends a daemon thread silently, because a traceback during the exit can abort Python."""
+    if is_exiting.is_set() and threading.current_thread().daemon:
+        raise SystemExit
+
+
 def _denial(status: int, headers: Mapping[str, str], message: str) -> Denied:
     if encoded := headers.get("x-haltgate-verdict"):
         body = json.loads(base64.b64decode(encoded))
         return model_denial_error(parse_verdict(body, body["request_id"]))
     reason = headers["x-haltgate-error"]
     if reason in ("not_metered", "unsupported_path"):
-        return not_metered(f"this request ({message.rstrip('.')})")
+        advice = "To exempt the URL, pass providers={URL: None} to haltgate.init"
+        return Denied(f"{message} {advice} (not_metered)", reason="not_metered")
     if not 400 <= status <= 428:
         return unavailable(reason, message)
     kind = RunStopped if status == 402 else Denied

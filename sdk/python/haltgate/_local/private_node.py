@@ -22,6 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from haltgate._models.call import warn_once
 from haltgate._transport.client_logic import Attempt, unavailable
 from haltgate._transport.http import (
     Connection,
@@ -115,7 +116,10 @@ class _Server:
         with selectors.DefaultSelector() as selector, suppress(ValueError, KeyError):
             selector.register(self._process.stdout, selectors.EVENT_READ)
             if selector.select(_STOP_TIMEOUT):
-                return int(json.loads(self._process.stdout.readline())["open_requests"])
+                summary = json.loads(self._process.stdout.readline())
+                for warning in summary["warnings"]:
+                    warn_once(warning)
+                return int(summary["open_requests"])
         return 0
 
     def _close_pipes(self) -> None:

@@ -21,7 +21,7 @@ from typing import Any, Literal, TypeVar, cast, overload
 
 from haltgate import _context
 from haltgate._guard import guard_decorator
-from haltgate._http import hooks
+from haltgate._http import exchange, hooks
 from haltgate._local.approvals import ApprovalCallback, Approver
 from haltgate._local.default_rules import DEFAULT_RULES
 from haltgate._local.guards import delete_guards, numeric_limits, store_guards
@@ -407,6 +407,7 @@ def _stop_at_exit() -> None:
         for worker in multiprocessing.active_children():
             if not worker.daemon:
                 worker.join()
+    exchange.is_exiting.set()
     was_active = _context.default()
     _stop()
     if was_active:

@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from support.proxy_process import ProxyProcess
 
 import haltgate
 from haltgate._adapters.authorizer import Authorizer
-from haltgate._adapters.metering import Meter
+from haltgate._adapters.model_step import Step
 
 pytestmark = pytest.mark.suite("python", environment="providers")
 
@@ -31,7 +30,7 @@ PROGRAM = f"""
 import asyncio, json, os, sys, urllib.request
 import aiohttp, haltgate, httpx, requests, urllib3
 from haltgate._adapters.authorizer import Authorizer
-from haltgate._adapters.metering import Meter
+from haltgate._adapters.model_step import Step
 
 url, body = os.environ["OPENAI_BASE_URL"] + "/chat/completions", {CHAT}
 
@@ -48,8 +47,8 @@ senders = dict(
 if "HALTGATE_URL" in os.environ:
     senders["urllib3"] = lambda: urllib3.request("POST", url, json=body)
     with haltgate.Haltgate.from_env().session(tags=dict(customer="adapter")) as session:
-        with Meter(Authorizer(session, None, None), "gpt-4o", "Hi.") as meter:
-            meter.send_sync(senders["httpx"])
+        with Step(Authorizer(session, None, None), "gpt-4o") as step, step.sending():
+            senders["httpx"]()
 haltgate.init()
 for name, send in senders.items():
     with haltgate.run(tags=dict(customer=name)):
@@ -95,8 +94,8 @@ def call_model(server: ModelServer, **fields: Any) -> None:
 
 
 def call_adapter(server: ModelServer, **fields: Any) -> None:
-    with Meter(Authorizer(None, None, None), "gpt-4o", "Hi.", limit=100) as meter:
-        meter.send_sync(lambda: call_model(server, **fields))
+    with Step(Authorizer(None, None, None), "gpt-4o") as step, step.sending():
+        call_model(server, **fields)
 
 
 def test_runs_and_workers_inherit_tags(cluster: DevNode, server: ModelServer) -> None:
@@ -145,13 +144,11 @@ def test_rate_limit_does_not_stop_a_run_and_an_adapter_waits(
     verdict = denied.value.verdict
     assert denied.type is haltgate.Denied and verdict is not None and verdict.retry_after_ms
 
-    def deny_once(*_: object) -> Any:
-        monkeypatch.delattr(haltgate.current_session(), "_ask")
-        yield from ()
-        return replace(verdict, retry_after_ms=1)
+    def shorten_wait(_: object) -> float:
+        limit_calls(cluster, "9/minute")
+        return 0.001
 
-    limit_calls(cluster, "9/minute")
-    monkeypatch.setattr(haltgate.current_session(), "_ask", deny_once)
+    monkeypatch.setattr("haltgate._http.exchange.rate_limit_delay", shorten_wait)
     call_adapter(server)
 
 
@@ -174,18 +171,17 @@ def test_end_user_is_the_same_as_in_the_proxy(cluster: DevNode, server: ModelSer
     assert list(calls(cluster).values()) == [2] * len(cases)
 
 
-def test_hold_without_the_end_user_is_replaced(cluster: DevNode, server: ModelServer) -> None:
+def test_call_of_an_adapter_has_the_end_user(cluster: DevNode, server: ModelServer) -> None:
     limit_calls(cluster, "9", "--each=tag:end_user")
     haltgate.init()
     for _ in range(3):
         call_adapter(server, user="ada")
     with haltgate.run(tags={"end_user": "bob"}):
         call_adapter(server, user="ignored")
-    # Only the adapter's first hold lacks the user.
-    assert calls(cluster) == {"": 1, "ada": 3, "bob": 1}
+    assert calls(cluster) == {"ada": 3, "bob": 1}
 
 
-def test_replaced_model_call_keeps_its_tags(cluster: DevNode, server: ModelServer) -> None:
+def test_model_call_keeps_its_tags(cluster: DevNode, server: ModelServer) -> None:
     cluster.cli("budget", "set", "tagged", "1", "--org=acme", "--where=tag:customer=a")
     haltgate.init()
     with haltgate.current_session().model_call("gpt-4o", input_tokens=9, tags={"customer": "a"}):

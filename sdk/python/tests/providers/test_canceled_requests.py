@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import json
 import subprocess
 import sys
@@ -22,7 +21,6 @@ from support.model_server import ModelServer, Reply
 from support.polling import until
 
 import haltgate
-from haltgate._models.call import _warnings, all_background_requests
 
 pytestmark = pytest.mark.suite("python", environment="providers")
 
@@ -58,9 +56,9 @@ async def post(client: Any, server: ModelServer, **options: Any) -> None:
     await client.post(f"{server.openai_url}/chat/completions", json=CHAT, **options)
 
 
-async def cancel_post(client: Any, server: ModelServer, run: haltgate.Run, holds: int = 1) -> None:
+async def cancel_post(client: Any, server: ModelServer) -> None:
     task = asyncio.create_task(post(client, server))
-    await asyncio.to_thread(until, lambda: server.requests and len(run._renewer._calls) == holds)
+    await asyncio.to_thread(until, lambda: server.requests)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -71,14 +69,14 @@ def spent(run: haltgate.Run) -> Decimal:
 
 
 @pytest.mark.parametrize("library", [httpx, httpx2, aiohttp])
-def test_canceled_request_costs_its_bill_and_a_queued_one_is_not_sent(
+def test_canceled_request_costs_its_bill(
     server: ModelServer, gate: threading.Event, library: Any
 ) -> None:
     async def main() -> None:
         async with haltgate.run(budget_usd=1) as run, with_one_connection(library) as client:
-            await cancel_post(client, server, run)
-            assert run._renewer._calls
-            await cancel_post(client, server, run, holds=2)
+            await cancel_post(client, server)
+            await asyncio.to_thread(until, lambda: server.requests)
+            assert spent(run) > LIMIT_COST
             gate.set()
             await asyncio.to_thread(until, lambda: spent(run) == server.bill.cost(*PRICES))
 
@@ -94,37 +92,12 @@ def test_request_that_times_out_costs_its_bill(
         async with haltgate.run(budget_usd=1) as run, library.AsyncClient() as client:
             with pytest.raises(library.ReadTimeout):
                 await post(client, server, timeout=library.Timeout(60, read=0.05))
-            assert run._renewer._calls
+            await asyncio.to_thread(until, lambda: server.requests)
+            assert spent(run) > LIMIT_COST
             gate.set()
             await asyncio.to_thread(until, lambda: spent(run) == server.bill.cost(*PRICES))
 
     asyncio.run(main())
-
-
-@pytest.mark.parametrize("cause", ["halt", "deadline", "exit"])
-def test_canceled_request_that_is_cut_costs_its_limit(
-    server: ModelServer,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    cause: str,
-) -> None:
-    _warnings.clear()
-
-    async def main() -> None:
-        await cancel_post(with_one_connection(httpx), server, run)
-        if cause == "halt":
-            assert run._approver
-            run._approver.node.command("kill", "engage", f"session/{run.id}", "--reason=test")
-        if cause != "exit":
-            await asyncio.to_thread(until, lambda: server.requests[0].disconnected)
-
-    if cause == "deadline":
-        monkeypatch.setattr("haltgate._http.background.BACKGROUND_SECONDS", 0)
-    with haltgate.run(budget_usd=1) as run:
-        asyncio.run(main())
-        assert not run._renewer._calls
-        assert spent(run) > LIMIT_COST
-    assert "whole output limit" in caplog.text
 
 
 @pytest.mark.parametrize("is_open", [True, False])
@@ -145,17 +118,19 @@ sys.stdin.read() if {is_open} else thread.join()
     with subprocess.Popen(command, stdin=pipe, stderr=pipe, text=True) as process:
         until(lambda: server.requests, timeout=120)
         _, errors = process.communicate()
-    assert errors.count("whole output limit") == int(is_open), errors
+    assert errors.count("1 model request is still open") == int(is_open), errors
+    assert "Traceback" not in errors
 
 
-def test_closing_the_loop_leaves_no_hold(server: ModelServer) -> None:
+def test_request_of_a_closed_loop_costs_its_bill(
+    server: ModelServer, gate: threading.Event
+) -> None:
     with haltgate.run(budget_usd=1) as run:
         loop = asyncio.new_event_loop()
-        loop.run_until_complete(cancel_post(with_one_connection(httpx), server, run))
+        loop.run_until_complete(cancel_post(with_one_connection(httpx), server))
         loop.close()
-        gc.collect()
-        assert not run._renewer._calls
-        assert spent(run) > LIMIT_COST
+        gate.set()
+        until(lambda: spent(run) == server.bill.cost(*PRICES))
 
 
 def test_canceled_request_that_outlives_its_run_costs_its_bill(
@@ -164,7 +139,7 @@ def test_canceled_request_that_outlives_its_run_costs_its_bill(
     async def main() -> None:
         async with with_one_connection(httpx) as client:
             async with haltgate.run(budget_usd=1) as run:
-                await cancel_post(client, server, run)
+                await cancel_post(client, server)
             assert spent(run) > LIMIT_COST
             gate.set()
             await asyncio.to_thread(until, lambda: spent(run) == server.bill.cost(*PRICES))
@@ -209,19 +184,12 @@ def test_synchronous_request_that_times_out_costs_its_bill(
     until(lambda: spent(run) == server.bill.cost(*PRICES))
 
 
-@pytest.mark.parametrize("cause", ["halt", "deadline"])
-def test_synchronous_request_that_is_cut_costs_its_limit(
-    server: ModelServer, monkeypatch: pytest.MonkeyPatch, cause: str
-) -> None:
-    if cause == "deadline":
-        monkeypatch.setattr("haltgate._http.timeouts.BACKGROUND_SECONDS", 0)
+def test_request_that_a_halt_cuts_costs_its_limit(server: ModelServer) -> None:
     with haltgate.run(budget_usd=1) as run:
         time_out(httpx, server)
-        if cause == "halt":
-            assert run._approver
-            run._approver.node.command("kill", "engage", f"session/{run.id}", "--reason=test")
+        assert run._approver
+        run._approver.node.command("kill", "engage", f"session/{run.id}", "--reason=test")
         until(lambda: server.requests[0].disconnected)
-        assert not run._renewer._calls
         assert spent(run) > LIMIT_COST
 
 
@@ -231,29 +199,16 @@ def test_halt_cuts_the_request_of_an_ended_run(server: ModelServer, is_async: bo
         async with with_one_connection(httpx) as client:
             with haltgate.run() as run:
                 if is_async:
-                    await cancel_post(client, server, run)
+                    await cancel_post(client, server)
                 else:
                     time_out(httpx, server)
             run._transport.close(timeout=60)
             # The end of the session is not a halt.
-            all_background_requests._poll()
-            assert run._renewer._calls and run._approver
+            assert not server.requests[0].disconnected and run._approver
             run._approver.node.command("kill", "engage", f"session/{run.id}", "--reason=test")
             await asyncio.to_thread(until, lambda: server.requests[0].disconnected)
 
     asyncio.run(main())
-    until(lambda: all(thread.name != "haltgate-halts" for thread in threading.enumerate()))
-
-
-def test_failed_poll_cuts_the_request_of_an_ended_run(
-    server: ModelServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with haltgate.run() as run:
-        time_out(httpx, server)
-    with monkeypatch.context() as patch:
-        patch.setattr(run._transport._credentials.api_key, "current", lambda: "wrong")
-        run._transport.close(timeout=60)
-        until(lambda: server.requests[0].disconnected)
 
 
 def test_shutdown_cuts_the_request_of_an_ended_run(server: ModelServer) -> None:

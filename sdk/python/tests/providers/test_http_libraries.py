@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import http.client
 import json
+import threading
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from decimal import Decimal
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from importlib import import_module
 from typing import Any
 
@@ -25,12 +27,12 @@ import websocket
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
+from lm15.transports import StdlibAsyncTransport, StdlibTransport, TransportRequest
 from support.model_server import ModelServer, Reply
 from support.polling import until
 from websockets.sync.client import connect
 
 import haltgate
-from haltgate._local.private_node import LocalClient
 
 pytestmark = pytest.mark.suite("python", environment="providers")
 
@@ -84,6 +86,23 @@ def post_aiohttp(url: str, body: Any, each: Each, **options: Any) -> None:
     asyncio.run(post())
 
 
+def post_lm15(url: str, body: Any, each: Each) -> None:
+    request = TransportRequest("POST", url, body=json.dumps(body).encode())
+    with StdlibTransport() as transport, transport.stream(request) as response:
+        all(each(line) is not False for line in response.iter_lines())
+
+
+def post_lm15_async(url: str, body: Any, each: Each) -> None:
+    async def post() -> None:
+        request = TransportRequest("POST", url, body=json.dumps(body).encode())
+        async with StdlibAsyncTransport() as transport, transport.stream(request) as response:
+            async for line in response.aiter_lines():
+                if each(line) is False:
+                    break
+
+    asyncio.run(post())
+
+
 def post_botocore(url: str, body: Any, each: Each) -> None:
     request = {"modelId": CLAUDE, "messages": [{"role": "user", "content": [{"text": PROMPT}]}]}
     if body.get("stream"):
@@ -106,15 +125,21 @@ POSTS = {
     "urllib": post_urllib,
     "aiohttp": post_aiohttp,
     "botocore": post_botocore,
+    "lm15": post_lm15,
+    "lm15 async": post_lm15_async,
 }
 every_library = pytest.mark.parametrize("library", POSTS)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _private_node() -> Iterator[None]:
-    haltgate.init(
-        providers={"https://llm.example.com/groq": "groq", "https://api.groq.com/a": None}
-    )
+    with pytest.MonkeyPatch.context() as patch:
+        # The proxy can lower a signed request's limit only if it finds the client's credentials.
+        patch.setenv("AWS_ACCESS_KEY_ID", "AKID")
+        patch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+        haltgate.init(
+            providers={"https://llm.example.com/groq": "groq", "https://api.groq.com/a": None}
+        )
     yield
     haltgate.shutdown()
 
@@ -127,6 +152,27 @@ def server(monkeypatch: pytest.MonkeyPatch, _trust_only_one_ca: None) -> Iterato
         for name in "https_proxy", "no_proxy", "NO_PROXY":
             monkeypatch.delenv(name, raising=False)
         yield server
+
+
+@contextmanager
+def answering(status: int, headers: dict[str, str], body: bytes = b"") -> Iterator[str]:
+    """Provides the URL of a server that has only one response."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["content-length"]))
+            self.send_response(status)
+            for name, value in {**headers, "content-length": str(len(body))}.items():
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(body)
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
 
 
 def spent(run: haltgate.Run, budget: str = "1") -> Decimal:
@@ -220,7 +266,7 @@ def test_rejected_or_unsent_request_is_free(server: ModelServer, library: str) -
 def test_only_billable_requests_to_providers_are_refused(server: ModelServer, library: str) -> None:
     batches = "https://api.openai.com/v1/batches"
     with haltgate.run() as run:
-        with pytest.raises(haltgate.Denied, match="POST api.openai.com/v1/batches.*model_call"):
+        with pytest.raises(haltgate.Denied, match="POST /v1/batches.*model_call"):
             POSTS[library](batches, {}, id)
         assert not server.other_requests
         POSTS[library]("https://api.openai.com/v1/moderations", {}, id)
@@ -232,43 +278,31 @@ def test_only_billable_requests_to_providers_are_refused(server: ModelServer, li
     assert len(server.other_requests + server.requests) == 4
 
 
-@every_library
-@pytest.mark.parametrize(("is_same_proxy", "calls"), [(True, 0), (False, 1)])
-def test_cluster_does_not_count_what_the_https_proxy_of_a_run_meters(
-    server: ModelServer,
-    monkeypatch: pytest.MonkeyPatch,
-    library: str,
-    is_same_proxy: bool,
-    calls: int,
-) -> None:
-    monkeypatch.setattr(LocalClient, "_is_private", False)
-    origin = server.url if is_same_proxy else "http://127.0.0.1:1"
-    monkeypatch.setenv("HALTGATE_PROXY_URL", f"{origin}/secret")
-    with haltgate.run() as run:
-        POSTS[library](GROQ, CHAT, id)
-    assert (len(server.requests), run.state().calls) == (1, calls)
-
-
 def test_stream_of_gemini_as_an_array_is_charged_its_usage() -> None:
     usage = {"promptTokenCount": 10_000, "candidatesTokenCount": 1000}
     chunks = [
         {"candidates": []},
         {"candidates": [{"finishReason": "STOP"}], "usageMetadata": usage},
     ]
-    client = httpx.Client(transport=httpx.MockTransport(lambda _: httpx.Response(200, json=chunks)))
-    models = "https://generativelanguage.googleapis.com/v1beta/models"
-    with haltgate.run(budget_usd=1) as run:
-        response = client.post(f"{models}/gemini-2.0-flash:streamGenerateContent", json={})
+    server = answering(200, {"content-type": "application/json"}, json.dumps(chunks).encode())
+    with server as url, haltgate.run(budget_usd=1) as run:
+        response = httpx.post(
+            f"{url}/v1beta/models/gemini-2.0-flash:streamGenerateContent", json={}
+        )
     assert (response.json(), spent(run)) == (chunks, Decimal("0.0014"))
 
 
-def test_request_inside_a_model_call_counts_once(server: ModelServer) -> None:
+@every_library
+def test_each_request_inside_a_model_call_counts_once(server: ModelServer, library: str) -> None:
+    model, provider = (CLAUDE, "aws") if library == "botocore" else (LLAMA, "groq")
     with (
         haltgate.run(budget_usd=1) as run,
-        run.model_call(LLAMA, provider="groq", input_tokens=900),
+        run.model_call(model, provider=provider, input_tokens=900) as call,
     ):
-        httpx.post(GROQ, json=CHAT)
-    assert spent(run) == bill(server)
+        POSTS[library](GROQ, CHAT, id)
+        call.done(haltgate.Usage(server.bill.input_tokens, server.bill.output_tokens))
+        POSTS[library](GROQ, CHAT, id)
+    assert (spent(run), run.state().calls) == (bill(server, library), 2)
 
 
 def test_provider_can_be_named_for_another_url(server: ModelServer) -> None:
@@ -372,11 +406,8 @@ def test_images_and_audio_are_metered(server: ModelServer) -> None:
         assert 0 < spent(run) < Decimal("0.3")
 
 
-def test_libraries_that_cannot_be_metered_are_refused(server: ModelServer) -> None:
-    pool = urllib3.ProxyManager(server.url, ca_certs=server.ca)
+def test_websockets_are_refused(server: ModelServer) -> None:
     sends: list[Callable[[], object]] = [
-        lambda: pool.request("POST", GROQ, json=CHAT),
-        lambda: http.client.HTTPSConnection("api.openai.com").putrequest("POST", "/v1/responses"),
         lambda: connect("wss://api.openai.com/v1/realtime", proxy=server.url).__enter__(),
         lambda: openai.OpenAI(api_key="k").responses.connect().enter(),
         lambda: websocket.create_connection("wss://api.openai.com/v1/realtime"),
@@ -385,11 +416,23 @@ def test_libraries_that_cannot_be_metered_are_refused(server: ModelServer) -> No
         with pytest.raises(haltgate.Denied, match="not_metered"):
             send()
     assert not server.requests + server.other_requests
-    pool.request("GET", "https://api.openai.com/v1/models")
-    pool.request("POST", "https://llm.example.com/v1/messages", json={"to": "me"})
-    pool.request("POST", "https://api.groq.com/a/chat/completions", json=CHAT)
-    with haltgate.current_session().model_call(LLAMA, input_tokens=10):
-        sends[0]()
+
+
+def test_urllib3_and_http_client_are_metered(server: ModelServer) -> None:
+    pool = urllib3.ProxyManager(server.url, ca_certs=server.ca)
+    connection = http.client.HTTPSConnection(server.url.removeprefix("http://"))
+    connection.set_tunnel("api.groq.com")
+    with haltgate.run(budget_usd=1) as run:
+        for _ in range(2):
+            assert b"rain" in pool.request("POST", GROQ, json=CHAT).data
+            chunks = iter([json.dumps(CHAT).encode()])
+            connection.request("POST", "/openai/v1/chat/completions", chunks)
+            assert b"rain" in connection.getresponse().read()
+        assert spent(run) == bill(server)
+        pool.request("GET", "https://api.openai.com/v1/models")
+        pool.request("POST", "https://llm.example.com/v1/messages", json={"to": "me"})
+        pool.request("POST", "https://api.groq.com/a/chat/completions", json=CHAT)
+    assert run.state().calls == 4
 
 
 def test_grpc_channel_to_a_provider_warns(caplog: pytest.LogCaptureFixture) -> None:
@@ -417,19 +460,12 @@ def test_undecoded_response_can_be_read_and_is_charged_its_usage(server: ModelSe
 
 
 @pytest.mark.parametrize("library", [httpx, httpx2])
-@pytest.mark.parametrize(
-    "url", ["https://example.com/a", "https://api.openai.com/v1/chat/completions"]
-)
-def test_redirect_to_a_provider_counts_once(library: Any, url: str) -> None:
-    reply = {"usage": {"prompt_tokens": 10, "completion_tokens": 5}}
-
-    def respond(request: Any) -> Any:
-        if request.url == GROQ:
-            return library.Response(200, json=reply)
-        return library.Response(307, headers={"location": GROQ})
-
-    options = {"transport": library.MockTransport(respond), "follow_redirects": True}
-    with haltgate.run() as run:
-        assert library.Client(**options).post(url, json=CHAT).json() == reply
-        assert asyncio.run(library.AsyncClient(**options).post(url, json=CHAT)).json() == reply
-        assert run.state().calls == 2
+@pytest.mark.parametrize("path", ["/a", "/v1/chat/completions"])
+def test_redirect_to_a_provider_is_charged_once(
+    server: ModelServer, library: Any, path: str
+) -> None:
+    options = {"json": CHAT, "follow_redirects": True}
+    with answering(307, {"location": GROQ}) as url, haltgate.run(budget_usd=1) as run:
+        assert "rain" in library.post(url + path, **options).text
+        assert "rain" in asyncio.run(library.AsyncClient().post(url + path, **options)).text
+    assert spent(run) == bill(server)

@@ -27,7 +27,7 @@ haltgate.init(budget_usd="0.10")
 try:
     for number in range(100):
         openai.OpenAI().responses.create(model="gpt-4o", input=f"Count to {number}.")
-except (haltgate.RunStopped, openai.APIStatusError):
+except haltgate.RunStopped:
     pass
 """
 APPLICATION = """
@@ -61,7 +61,7 @@ def agent_variables(node: DevNode, agent: str, budget: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("mode", ["local", "cluster"])
-def test_budget_of_init_applies_or_is_refused_inside_haltgate_run(
+def test_budget_of_init_applies_inside_haltgate_run(
     cluster: DevNode, tmp_path: Path, mode: str
 ) -> None:
     # The command itself uses the cluster in both modes, so that it starts no node of its own.
@@ -80,11 +80,7 @@ def test_budget_of_init_applies_or_is_refused_inside_haltgate_run(
             check=False,
         )
     bill = server.bill.cost(*PRICES)
-    if mode == "cluster":
-        assert "ValueError: the budget of init() cannot limit model requests" in result.stderr
-        assert not server.requests
-    else:
-        assert Decimal("0.09") <= bill <= Decimal("0.10"), result.stderr
+    assert Decimal("0.09") <= bill <= Decimal("0.10"), result.stderr
     assert cluster.balance(f"org/acme/agent/{mode}")[0] == bill
 
 
@@ -112,15 +108,3 @@ def test_uvicorn_workers_share_the_budget_of_their_agent(cluster: DevNode, tmp_p
         server.wait()
     assert len(re.findall("bought", str(results))) == 4
     assert len({result.split()[0] for result in results}) == 2
-
-
-def test_budget_of_a_session_gets_a_warning_inside_haltgate_run(cluster: DevNode) -> None:
-    program = "import haltgate; haltgate.Haltgate.from_env().session(budget='0.10')"
-    result = subprocess.run(
-        [BINARY, "run", "--", sys.executable, "-c", program],
-        env=os.environ | agent_variables(cluster, "session", "10"),
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    assert "the budget of this session does not apply" in result.stderr

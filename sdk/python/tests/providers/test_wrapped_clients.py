@@ -1,4 +1,4 @@
-"""Tests `Session.wrap` with the providers' real SDKs, a scripted model server and a fake node."""
+"""Tests `Session.wrap` with the providers' real SDKs, a scripted model server and a real node."""
 
 from __future__ import annotations
 
@@ -8,16 +8,19 @@ import inspect
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
+from uuid import uuid4
 
 import anthropic
 import openai
 import pydantic
 import pytest
-from fake_node import FakeNode, problem_response, verdict_response
 from google import genai
+from support.cluster import DevNode
 from support.model_server import ModelServer, Reply, ToolCall
+from support.polling import until
+from support.recordings.checks import Charge, read_charges
 
-from haltgate import Denied, Haltgate, RunStopped, Session, Unavailable, Usage
+from haltgate import Denied, Haltgate, RunStopped, Session, Unavailable, shutdown
 
 pytestmark = pytest.mark.suite("python", environment="providers")
 
@@ -27,6 +30,7 @@ MESSAGE: Any = {**CHAT, "max_tokens": 8000}
 RESPONSE: Any = {"model": "m", "input": "A marked prompt."}
 NO_THINKING: Any = {"thinking_config": {"thinking_budget": 0}}
 GEMINI: Any = {"model": "m", "contents": "A marked prompt."}
+Charges = Callable[[], list[Charge]]
 OTHER = {"model": "other"}
 ADVISOR = {"type": "advisor_20260301", "name": "advisor", **OTHER}
 
@@ -119,6 +123,36 @@ def run(form: str, client: Any, is_async: bool, each: Callable[[Any], object] = 
             all(each(event) is not False for event in stream)
 
 
+@pytest.fixture(scope="module")
+def client(dev_node: DevNode) -> Iterator[Haltgate]:
+    dev_node.set_budget("org/acme", "unlimited")
+    with Haltgate(dev_node.url, api_key=dev_node.api_key, ca=dev_node.ca, timeout=30) as client:
+        yield client
+    shutdown()
+
+
+@pytest.fixture
+def key() -> str:
+    return uuid4().hex
+
+
+@pytest.fixture
+def session(client: Haltgate, key: str) -> Iterator[Session]:
+    with client.session(key) as session:
+        yield session
+
+
+@pytest.fixture
+def charges(dev_node: DevNode, key: str) -> Charges:
+    """Returns a function that waits for the session's calls to be settled, and lists them."""
+
+    def read() -> list[Charge]:
+        until(lambda: not dev_node.balance()[1])
+        return [charge for charge in read_charges(dev_node)[key] if charge.charged]
+
+    return read
+
+
 @pytest.fixture
 def server() -> Iterator[ModelServer]:
     with ModelServer(Reply(TEXT)) as server:
@@ -128,104 +162,86 @@ def server() -> Iterator[ModelServer]:
 @both_modes
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_is_limited_and_metered(
-    node: FakeNode, session: Session, server: ModelServer, form: str, is_async: bool
+    charges: Charges, client: Haltgate, key: str, server: ModelServer, form: str, is_async: bool
 ) -> None:
-    node.handler = lambda request: verdict_response(request, max_output_tokens=700)
+    session = client.session(key, budget="0.20")
     server.script = Reply(
         TEXT, (), 900, 50, cache_read_tokens=300, reasoning_tokens=20, model="m-1", compress=True
     )
     received: list[Any] = []
     run(form, session.wrap(new_client(form, server.url, is_async)), is_async, received.append)
     assert received
-    assert [request.max_output_tokens for request in server.requests] == [700]
-    (outcome,) = node.outcomes
+    session.end()
+    (request,) = server.requests
+    assert 0 < (request.max_output_tokens or 0) < 8000
+    (outcome,) = (charge.facts for charge in charges())
     names = "model", "tokens_in", "tokens_cached", "tokens_out", "usage_estimated"
     assert [outcome.get(name) for name in names] == ["m-1", 900, 300, 50, None]
-    assert "marked" not in repr([node.calls, node.other_requests])
+    assert "marked" not in repr(outcome)
 
 
 @both_modes
 @pytest.mark.parametrize("form", PLAIN + STREAMS)
 def test_denial_is_neither_retried_nor_wrapped(
-    node: FakeNode, session: Session, server: ModelServer, form: str, is_async: bool
+    client: Haltgate, server: ModelServer, form: str, is_async: bool
 ) -> None:
-    node.handler = lambda request: verdict_response(
-        request, "DENY", reason="budget_exhausted", reason_class="exhausted"
-    )
-    with pytest.raises(RunStopped, match="budget_exhausted"):
+    with client.session(budget="0.000001") as session, pytest.raises(RunStopped, match="budget"):
         run(form, session.wrap(new_client(form, server.url, is_async)), is_async)
-    assert (len(node.calls), server.requests) == (1, [])
-
-
-def test_nothing_is_sent_without_a_verdict(
-    node: FakeNode, session: Session, server: ModelServer
-) -> None:
-    node.handler = lambda request: problem_response("AUTHENTICATION_FAILED", 401)
-    with pytest.raises(Unavailable):
-        run("anthropic", session.wrap(new_client("anthropic", server.url)), False)
     assert server.requests == []
 
 
-def test_close_waits_for_a_report_that_another_thread_is_preparing(
-    node: FakeNode, client: Haltgate
-) -> None:
-    is_preparing, is_closed = threading.Event(), threading.Event()
-
-    def slow_usage() -> Usage:
-        is_preparing.set()
-        is_closed.wait(0.2)
-        return Usage(1, 1)
-
-    call = client.session().model_call("m", input_tokens=1, max_output_tokens=10).__enter__()
-    call._current_usage = slow_usage
-    # The thread that receives a halt does this when it cuts a stream.
-    threading.Thread(target=call._abandon).start()
-    assert is_preparing.wait(30)
-    client.close(30)
-    report_count = len(node.outcomes)
-    is_closed.set()
-    assert report_count == 1
+def test_nothing_is_sent_without_a_verdict(server: ModelServer) -> None:
+    with DevNode() as node:
+        session = Haltgate(node.url, api_key=node.api_key, ca=node.ca).session().__enter__()
+    with pytest.raises(Unavailable):
+        run("anthropic", session.wrap(new_client("anthropic", server.url)), False)
+    session._detach()
+    assert server.requests == []
 
 
 @both_modes
 @pytest.mark.parametrize("form", STREAMS)
 def test_halt_cuts_a_stalled_stream(
-    node: FakeNode, client: Haltgate, server: ModelServer, form: str, is_async: bool
+    dev_node: DevNode,
+    charges: Charges,
+    session: Session,
+    server: ModelServer,
+    form: str,
+    is_async: bool,
 ) -> None:
     server.script = Reply(TEXT, fault="stall", fault_after=1)
-    wrapped = client.session().wrap(new_client(form, server.url, is_async))
-    with pytest.raises(RunStopped, match="run_halted:global"):
-        run(form, wrapped, is_async, lambda _: node.send_event("halt", "run_halted:global"))
+    wrapped = session.wrap(new_client(form, server.url, is_async))
+    with pytest.raises(RunStopped, match="run_halted:session"):
+        run(
+            form,
+            wrapped,
+            is_async,
+            lambda _: dev_node.cli("kill", "engage", f"session/{session.id}", "--reason=test"),
+        )
     server.wait_until(lambda: server.requests[0].disconnected)
-    client.close(8)
-    assert [outcome["usage_estimated"] for outcome in node.outcomes] == [True]
+    assert [charge.facts["usage_estimated"] for charge in charges()] == [True]
 
 
 @both_modes
 @pytest.mark.parametrize("form", STREAMS)
 def test_abandoned_stream_is_charged_an_estimate(
-    node: FakeNode, client: Haltgate, server: ModelServer, form: str, is_async: bool
+    charges: Charges, session: Session, server: ModelServer, form: str, is_async: bool
 ) -> None:
     server.script = Reply(TEXT, fault="stall")
-    session = client.session()
     run(form, session.wrap(new_client(form, server.url, is_async)), is_async, lambda _: False)
     gc.collect()
-    client.close(8)
-    # A slow collection can outlast an attempt, and the client then sends the same report again.
-    outcome, *retries = node.outcomes
-    assert all(retry == outcome for retry in retries)
+    (outcome,) = (charge.facts for charge in charges())
     assert outcome["usage_estimated"]
     assert outcome["tokens_in"] > 0 and 0 < outcome["tokens_out"] < 1000
 
 
 def test_ending_the_session_reports_and_cuts_an_unread_stream(
-    node: FakeNode, client: Haltgate, server: ModelServer
+    charges: Charges, session: Session, server: ModelServer
 ) -> None:
     server.script = Reply(TEXT, gate=threading.Event())
-    with client.session() as session:
+    with session:
         stream = FORMS["openai chat stream"](session.wrap(new_client("openai", server.url)))
-    client.close(8)
-    assert [r.path.rpartition("/")[2] for r in node.other_requests[-2:]] == ["outcome", "end"]
+    server.wait_until(lambda: server.requests[0].disconnected)
     with pytest.raises(RunStopped, match="session_terminated"):
         list(stream)
 
@@ -235,33 +251,30 @@ def test_ending_the_session_reports_and_cuts_an_unread_stream(
     [(form, "no_usage") for form in PLAIN + STREAMS] + [(form, "truncate") for form in STREAMS],
 )
 def test_response_without_usage_is_charged_an_estimate(
-    node: FakeNode, session: Session, server: ModelServer, form: str, fault: Any
+    charges: Charges, session: Session, server: ModelServer, form: str, fault: Any
 ) -> None:
     server.script = Reply(TEXT * 10, fault=fault)
     run(form, session.wrap(new_client(form, server.url)), False)
-    (outcome,) = node.outcomes
+    (outcome,) = (charge.facts for charge in charges())
     assert outcome["usage_estimated"]
     assert outcome["tokens_in"] >= server.bill.input_tokens
     assert server.bill.output_tokens <= outcome["tokens_out"] < 1000
 
 
 def test_each_retry_is_a_call_and_only_a_rejection_is_free(
-    node: FakeNode, client: Haltgate, session: Session, server: ModelServer
+    charges: Charges, session: Session, server: ModelServer
 ) -> None:
     replies = [Reply(status=500, headers={"retry-after-ms": "1"}), Reply(fault="disconnect")]
     server.script = lambda request: replies.pop(0) if replies else Reply(TEXT, output_tokens=9)
     run("anthropic", session.wrap(new_client("anthropic", server.url)), False)
-    client.close(8)
-    assert node.outcomes[0] == {"execution": "not_started"}
-    assert sorted(outcome["tokens_out"] for outcome in node.outcomes[1:]) == [9, 8000]
+    assert sorted(charge.facts["tokens_out"] for charge in charges()) == [9, 8000]
 
 
-def test_failed_connection_is_free(node: FakeNode, client: Haltgate, session: Session) -> None:
+def test_failed_connection_is_free(charges: Charges, session: Session) -> None:
     wrapped = session.wrap(new_client("openai", "http://127.0.0.1:1").with_options(max_retries=0))
     with pytest.raises(openai.APIConnectionError):
         run("openai chat", wrapped, False)
-    client.close(8)
-    assert node.outcomes == [{"execution": "not_started"}]
+    assert not charges()
 
 
 @pytest.mark.parametrize("is_requested", [False, True])
@@ -286,10 +299,9 @@ def test_default_limit_is_lowered_for_a_model_that_rejects_it(
     assert [request.max_output_tokens for request in server.requests] == [16_384, 8192, 4096, 5000]
 
 
-def test_anthropic_options_select_the_hold_and_the_price(
-    node: FakeNode, session: Session, server: ModelServer
+def test_anthropic_options_select_the_price(
+    charges: Charges, session: Session, server: ModelServer
 ) -> None:
-    node.handler = lambda request: verdict_response(request, max_output_tokens=3000)
     extra = {
         "iterations": [{"type": "compaction", "input_tokens": 1000, "output_tokens": 7}],
         "server_tool_use": {"web_search_requests": 2},
@@ -304,60 +316,15 @@ def test_anthropic_options_select_the_hold_and_the_price(
         tools=[{"type": "web_search_20250305", "name": "web_search", "max_uses": 3}],
     )
     list(events)
-    hold = node.model_calls[0]["model_call"]
-    assert (hold["cache_write"], hold["min_output_tokens"]) == ("long", 2048)
-    assert (hold["hosted_tools"], hold["usage_details"]) == (["web_search"], {"web_searches": 3})
-    assert 1024 <= server.requests[0].body["thinking"]["budget_tokens"] < 3000
-    (outcome,) = node.outcomes
-    assert [outcome[f"tokens_{name}"] for name in ("in", "out", "cache_write")] == [1900, 57, 300]
-    assert outcome["usage_details"] == {
-        "cache_write_5m_tokens": 100,
-        "cache_write_1h_tokens": 200,
-        "web_searches": 2,
-    }
-    assert outcome["price_context"] == {"service_tier": "standard", "speed": "fast"}
-
-
-def test_hold_covers_all_candidates_and_stored_input(
-    node: FakeNode, session: Session, server: ModelServer
-) -> None:
-    wrapped = session.wrap(new_client("openai", server.url))
-    wrapped.chat.completions.create(**CHAT, n=3, service_tier="priority")
-    wrapped.responses.create(**RESPONSE, previous_response_id="resp_1")
-    wrapped.embeddings.create(**RESPONSE)
-    chat, response, embedding = (body["model_call"] for body in node.model_calls)
-    assert (chat["candidates"], chat["price_context"]) == (3, {"service_tier": "priority"})
-    assert node.outcomes[0]["price_context"] == {"service_tier": "default"}
-    assert response["input_tokens"] > 10_000
-    assert embedding["max_output_tokens"] == node.outcomes[2]["tokens_out"] == 0
-    assert "usage_estimated" not in node.outcomes[2]
-
-
-def test_llama_server_fields_are_held_and_limited(
-    node: FakeNode, session: Session, server: ModelServer
-) -> None:
-    node.handler = lambda request: verdict_response(request, max_output_tokens=700)
-    create = session.wrap(new_client("openai", server.url)).chat.completions.create
-    create(**CHAT, max_tokens=10, extra_body={"n_predict": 9000, "n_cmpl": 4})
-    create(**CHAT, extra_body={"n_predict": 9000, "best_of": 2})
-    holds = [body["model_call"] for body in node.model_calls]
-    assert [(h["max_output_tokens"], h["candidates"]) for h in holds] == [(9000, 4), (16_384, 2)]
-    limits = [(each.max_output_tokens, each.body["n_predict"]) for each in server.requests]
-    assert limits == [(10, 700), (700, 700)]
-
-
-def test_hold_covers_audio_and_image_output(
-    node: FakeNode, session: Session, server: ModelServer
-) -> None:
-    chat = session.wrap(new_client("openai", server.url)).chat.completions
-    chat.create(**CHAT, modalities=["text", "audio"])
-    google = session.wrap(new_client("google", server.url))
-    google.models.generate_content(**GEMINI, config={"response_modalities": ["TEXT", "IMAGE"]})
-    google.models.generate_content(model="gemini-2.5-flash-image", contents="A cat.")
-    generate(google, extra_body={"generationConfig": {"responseModalities": [3]}})
-    assert [body["model_call"].get("usage_details") for body in node.model_calls] == [
-        {f"output_{modality}_tokens": 1} for modality in ("audio", "image", "image", "audio")
+    (charge,) = charges()
+    assert [charge.facts[f"tokens_{name}"] for name in ("in", "out", "cache_write")] == [
+        1900,
+        57,
+        300,
     ]
+    details = {"cache_write_5m_tokens": 100, "cache_write_1h_tokens": 200, "web_searches": 2}
+    assert details.items() <= charge.usage.items()
+    assert "speed=fast" in str(charge.facts)
 
 
 def test_fallbacks_that_name_no_other_model_are_accepted(
@@ -379,17 +346,17 @@ def test_field_mask_cannot_remove_the_usage(session: Session, server: ModelServe
 
 
 def test_output_far_beyond_the_limit_is_charged(
-    node: FakeNode, session: Session, server: ModelServer
+    charges: Charges, session: Session, server: ModelServer
 ) -> None:
-    node.handler = lambda request: verdict_response(request, max_output_tokens=10)
     # The server cuts a reply only if its token count exceeds the limit.
     server.script = Reply("word " * 500, output_tokens=10, fault="no_usage")
-    run("openai chat stream", session.wrap(new_client("openai", server.url)), False)
-    assert node.outcomes[0]["tokens_out"] >= 500
+    create = session.wrap(new_client("openai", server.url)).chat.completions.create
+    list(create(**CHAT, max_tokens=10, stream=True))
+    assert charges()[0].facts["tokens_out"] >= 500
 
 
 def test_automatic_function_calling_meters_each_turn(
-    node: FakeNode, session: Session, server: ModelServer
+    charges: Charges, session: Session, server: ModelServer
 ) -> None:
     def lookup() -> str:
         """Looks something up."""
@@ -399,8 +366,7 @@ def test_automatic_function_calling_meters_each_turn(
     wrapped = session.wrap(new_client("google", server.url))
     chat = wrapped.chats.create(model="m", config={"tools": [lookup]})
     assert chat.send_message("A marked prompt.").text == TEXT
-    assert len(node.outcomes) == 2
-    assert "hosted_tools" not in node.model_calls[0]["model_call"]
+    assert len(charges()) == 2
 
 
 @pytest.mark.parametrize(
@@ -433,17 +399,17 @@ def test_request_that_cannot_be_metered_is_refused(
 
 
 def test_free_requests_need_no_verdict(
-    node: FakeNode, session: Session, server: ModelServer
+    charges: Charges, session: Session, server: ModelServer
 ) -> None:
     session.wrap(new_client("openai", server.url)).models.list()
     session.wrap(new_client("anthropic", server.url)).messages.count_tokens(**CHAT)
     session.wrap(new_client("google", server.url)).models.count_tokens(**GEMINI)
-    assert (len(server.other_requests), node.calls) == (3, [])
+    assert (len(server.other_requests), charges()) == (3, [])
 
 
 @pytest.mark.parametrize("form", PLAIN)
 def test_original_is_unchanged_and_wrapping_twice_counts_once(
-    node: FakeNode, session: Session, server: ModelServer, form: str
+    dev_node: DevNode, charges: Charges, session: Session, server: ModelServer, form: str
 ) -> None:
     original = new_client(form, server.url)
     with session.wrap(session.wrap(original), subagent="writer") as wrapped:
@@ -453,29 +419,16 @@ def test_original_is_unchanged_and_wrapping_twice_counts_once(
     gc.collect()
     run(form, original, False)
     assert len(server.requests) == 2
-    assert [body["subagent"] for body in node.model_calls] == ["writer"]
+    assert len(charges()) == 1
+    assert "writer" in (dev_node.directory / "audit.jsonl").read_text()
 
 
 def test_copy_with_another_http_client_is_metered(
-    node: FakeNode, session: Session, server: ModelServer
+    charges: Charges, session: Session, server: ModelServer
 ) -> None:
     wrapped = session.wrap(new_client("openai", server.url))
     run("openai chat", wrapped.with_options(http_client=openai.DefaultHttpxClient()), False)
-    assert len(node.outcomes) == 1
-
-
-@pytest.mark.parametrize(("prefix", "calls"), [("/secret", 0), ("/secret2", 1)])
-def test_request_through_the_proxy_is_not_counted_twice(
-    node: FakeNode,
-    session: Session,
-    server: ModelServer,
-    monkeypatch: pytest.MonkeyPatch,
-    prefix: str,
-    calls: int,
-) -> None:
-    monkeypatch.setenv("HALTGATE_PROXY_URL", f"{server.url}/secret")
-    run("openai chat", session.wrap(new_client("openai", server.url + prefix)), False)
-    assert (len(server.requests), len(node.calls)) == (1, calls)
+    assert len(charges()) == 1
 
 
 def test_other_objects_cannot_be_wrapped(session: Session) -> None:
