@@ -176,8 +176,9 @@ def test_charge_follows_the_bill(ask: Any, ending: str, session: Any, cluster: A
     first = (
         replace(ENDINGS[ending], gate=threading.Event()) if ending == "fails" else ENDINGS[ending]
     )
-    if ask is crewai and ending == "aborted":
-        # CrewAI reads the response on a thread, which a cancellation does not stop.
+    if ask in (crewai, google_adk) and ending == "aborted":
+        # CrewAI reads the response on a thread, which a cancellation does not stop. Gemini bills
+        # the whole response, so the proxy reads it to the end.
         first = REPLY
 
     async def read() -> None:

@@ -218,7 +218,9 @@ def test_default_host_is_metered_through_the_proxy_of_the_user(host: str, tmp_pa
         asyncio.run(
             ask_once(server, tmp_path, ANTHROPIC_BASE_URL="", CLAUDE_CODE_MAX_RETRIES="0", **env)
         )
-        assert len(charges(run)) == server.bill.requests > 0
+        # On Bedrock, Claude Code probes its models before it accepts settings.
+        requests = [request for request in server.requests if request.max_output_tokens > 1]
+        assert len(charges(run)) == len(requests) == 1
 
 
 def test_process_that_would_bypass_the_proxy_is_refused(tmp_path: Path) -> None:
@@ -227,7 +229,7 @@ def test_process_that_would_bypass_the_proxy_is_refused(tmp_path: Path) -> None:
     assert not server.requests
 
 
-def test_reopened_session_is_charged(tmp_path: Path, session: Any, cluster: Any) -> None:
+def test_reopened_session_is_charged(tmp_path: Path, client: Any, cluster: Any) -> None:
     async def main() -> None:
         options = ClaudeAgentOptions(
             model=MODEL, tools=[], env=environment(str(tmp_path), server.url)
@@ -240,6 +242,7 @@ def test_reopened_session_is_charged(tmp_path: Path, session: Any, cluster: Any)
                         pass
                     counts[session.id] = len(charges(session, cluster))
 
+    session = client.session("reopened")
     counts: dict[str, int] = {}
     with ModelServer() as server:
         asyncio.run(main())
