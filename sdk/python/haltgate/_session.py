@@ -489,6 +489,12 @@ class BaseSession(Generic[CallType]):
             else:
                 yield 0.005
 
+    def _with_enclosing(self, body: bytes) -> bytes:
+        """Adds the enclosing sessions to a request, which can be older than their IDs."""
+        if not (ids := self._enclosing_ids()):
+            return body
+        return b'%s,"enclosing_sessions":%s}' % (body[:-1], json.dumps(ids).encode())
+
     def _register(self) -> Steps[str]:
         """Registers the session and returns its ID."""
         send = self._transport._cluster.send
@@ -516,7 +522,8 @@ class BaseSession(Generic[CallType]):
         # The parent's finished calls may still hold budget, or serve as the child's evidence.
         yield from parent._wait_for_reports(parent.id)
         path = f"{session_path(parent.id)}/delegations"
-        request = Request("POST", path, self._register_request.id, self._register_request.body)
+        fields = parent._with_enclosing(self._register_request.body)
+        request = Request("POST", path, self._register_request.id, fields)
         id, self.credential = yield from self._transport._cluster.send(
             request, lambda body: (_parse_session_id(body), str(body["credential"]))
         )
@@ -641,7 +648,8 @@ class BaseSession(Generic[CallType]):
 
     def _decide(self, call: CallRequest, wait: float) -> Steps[Verdict]:
         call.session_id = self.id
-        request = Request("POST", f"{session_path(self.id)}/calls", call.id, call.body)
+        body = self._with_enclosing(call.body)
+        request = Request("POST", f"{session_path(self.id)}/calls", call.id, body)
         try:
             verdict = yield from self._transport._cluster.decide(request, wait)
         except BaseException as error:

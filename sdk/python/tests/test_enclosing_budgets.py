@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os
+import multiprocessing
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,6 @@ from test_local_mode import buy, outcome, purchases
 
 import haltgate
 from haltgate import client
-from haltgate._local import totals
 from haltgate._transport.client_logic import Cluster
 
 
@@ -66,7 +65,7 @@ def test_budget_of_a_run_includes_the_runs_inside_it() -> None:
         assert purchases_in_run(budget_usd=1) == 1
         with haltgate.run():
             assert purchases_in_run(budget_usd=10) == 2
-        assert outcome(buy, "more") == "budget_overrun"
+        assert outcome(buy, "more") == "budget_exhausted"
     assert purchases() == 2
 
 
@@ -104,17 +103,40 @@ def test_total_continues_in_a_data_directory_until_the_key_changes(tmp_path: Pat
 
 @pytest.mark.usefixtures("_each_mode")
 def test_budget_in_a_server_worker_warns(caplog: pytest.LogCaptureFixture) -> None:
-    totals.warn_about_worker.cache_clear()
     eval("init(budget_usd=1)", {"__name__": "gunicorn.workers.base", "init": haltgate.init})
     assert "haltgate budget set" in caplog.text
 
 
 @pytest.mark.usefixtures("_each_mode")
-def test_budget_that_cannot_limit_the_proxy_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HALTGATE_PROXY_URL", "http://127.0.0.1:1")
+def test_delegation_draws_on_the_enclosing_budget() -> None:
+    haltgate.init(budget_usd=3)
+    assert purchases_in_run(budget_usd=1) == 1
+    with haltgate.run() as run, run.delegate():
+        assert purchases() == 2
+    assert purchases() == 0
+
+
+def exit_with_purchases() -> None:
+    sys.exit(10 + purchases())
+
+
+@pytest.mark.parametrize("is_delegated", [False, True])
+def test_spawned_worker_draws_on_the_enclosing_budget(is_delegated: bool) -> None:
     haltgate.init()
-    haltgate.run(max_calls=1)
-    for start in haltgate.run, haltgate.init:
-        is_cluster = "HALTGATE_URL" in os.environ
-        with pytest.raises(ValueError, match="cannot limit model") if is_cluster else nullcontext():
-            start(budget_usd=1)
+    with haltgate.run(budget_usd=3):
+        assert purchases_in_run(budget_usd=1) == 1
+        with haltgate.current_session().delegate() if is_delegated else haltgate.run():
+            worker = multiprocessing.get_context("spawn").Process(target=exit_with_purchases)
+            worker.start()
+            worker.join()
+        assert (worker.exitcode, purchases()) == (12, 0)
+
+
+@pytest.mark.usefixtures("_each_mode")
+def test_budget_applies_after_the_end_of_its_run() -> None:
+    haltgate.init()
+    with haltgate.run(budget_usd=3):
+        buy("first")
+        inner = haltgate.run()
+    with inner:
+        assert purchases() == 2

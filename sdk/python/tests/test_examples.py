@@ -75,7 +75,7 @@ def test_migrated_program_is_short_and_stops_four_mistakes(library: str) -> None
     assert attempt("delete_database", [{}]) == (0, "escalation:tool_not_allowed")
     assert attempt("shell", [{"command": "rm -rf /"}]) == (0, "policy:shell.delete_root")
     # The budget of `init` is a total, of which the first run has spent a part.
-    total = "budget_exceeded"
+    total = "budget_overrun"
     assert attempt("search", [{"page": n} for n in range(100)]) == (paid - repeats, total)
 
 

@@ -153,22 +153,21 @@ def test_call_without_an_approver_does_not_wait(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_worker_warns_about_a_total_that_it_cannot_share(tmp_path: Path, method: str) -> None:
+def test_runs_in_workers_share_the_enclosing_budget(tmp_path: Path, method: str) -> None:
     code = f"""
 def work():
     with haltgate.run():
-        buy("item")
-
-def start():
-    with multiprocessing.get_context({method!r}).Pool(1) as pool:
-        pool.apply(work)
+        try:
+            buy("item")
+        except haltgate.Denied as denied:
+            return denied.reason
 
 if __name__ == "__main__":
     haltgate.init(budget_usd=7)
-    start()
-    print("The node enforces that budget.", file=sys.stderr, flush=True)
-    with haltgate.run(budget_usd=2):
-        start()
+    with haltgate.run(budget_usd=1):
+        for _ in range(2):
+            with multiprocessing.get_context({method!r}).Pool(1) as pool:
+                print(pool.apply(work), file=sys.stderr, flush=True)
 """
     result = subprocess.run(command(tmp_path, code), capture_output=True, text=True, check=True)
-    assert ["by itself" in line for line in result.stderr.splitlines()] == [False, True]
+    assert result.stderr.splitlines() == ["None", "budget_overrun"]

@@ -42,17 +42,6 @@ export interface ClientState {
   endings: Map<string, Report>;
 }
 
-/** Budgets that are checked in this process, after the cluster has allowed a call. */
-export interface EnclosingBudgets {
-  /** Returns whether they cover the holds that the session has now. */
-  cover(): Promise<boolean>;
-  /** Returns the number of model calls that hold a part of them. */
-  openModelCalls(): number;
-}
-
-/** The value of `blockedBy` in a denial by such a budget. */
-export const ENCLOSING_RUN = "enclosing run";
-
 /** One attempt to get a call allowed. */
 export interface Attempt {
   readonly id: string;
@@ -90,10 +79,8 @@ export class Channel {
   readonly pendingIds = new Set<string>();
   /** Runs before each registration. `init` and `run` use it to register their limits. */
   beforeOpen: (() => Promise<void>) | undefined;
-  /** Runs after each registration, before any call. */
-  afterOpen: (() => Promise<void>) | undefined;
-  /** The budgets of enclosing runs, which the cluster does not know. */
-  enclosing: EnclosingBudgets | undefined;
+  /** The other sessions whose budgets also pay for the calls, if there are any. */
+  enclosingIds: string[] | undefined;
   /** Runs when a call needs approval, even if the call does not wait for it. */
   onPending: (() => void) | undefined;
   readonly #client: ClientState;
@@ -153,7 +140,6 @@ export class Channel {
     await this.beforeOpen?.();
     const request = { method: "POST", path: "/v1/sessions", body: this.#registration } as const;
     this.id = await this.transport.send(request, (body) => text(body, "session"));
-    await this.afterOpen?.();
     this.#isRegistered = true;
   }
 
@@ -168,6 +154,7 @@ export class Channel {
     await parent.#deliverReports(undefined);
     const body = JSON.stringify({
       ...fields,
+      enclosing_sessions: parent.enclosingIds,
       secret: randomBytes(22).toString("hex").slice(0, 43),
     });
     const path = `${sessionPath(parent.id)}/delegations`;
@@ -177,7 +164,6 @@ export class Channel {
     );
     this.#isRegistered = true;
     this.onPending = parent.onPending;
-    this.enclosing = parent.enclosing;
     // These reports restrict the whole tree, so every session must wait for their delivery.
     this.#labelReports = parent.#labelReports;
     this.#unknownReports = parent.#unknownReports;
@@ -230,11 +216,6 @@ export class Channel {
     };
   }
 
-  /** The number of model calls that have not been reported. */
-  get openModelCalls(): number {
-    return [...this.#running.values()].filter((id) => id === undefined).length;
-  }
-
   /** Aborts one call, without affecting the others. */
   abortCall(id: string, reason: string): void {
     if (this.#aborts.size >= MAX_REMEMBERED_IDS) this.#aborts.clear();
@@ -275,16 +256,6 @@ export class Channel {
     let verdict;
     try {
       verdict = await this.request(attempt, waitMs, signal);
-      if (verdict.allowed && this.enclosing) {
-        const haltCount = this.#haltCount;
-        attempt.mayBeAllowed = true;
-        if (!(await this.enclosing.cover())) {
-          this.release(attempt);
-          return overrun(verdict);
-        }
-        const newHalt = haltCount === this.#haltCount ? undefined : this.halted;
-        if (newHalt || this.isEnded) throw stoppedError(newHalt ?? "session_terminated");
-      }
     } catch (error) {
       if (attempt.mayBeAllowed) this.release(attempt, error instanceof Denied);
       throw error;
@@ -389,7 +360,11 @@ export class Channel {
   async #decide(attempt: Attempt, waitMs: number, signal?: AbortSignal): Promise<Verdict> {
     const deadline = performance.now() + waitMs;
     const { id, params } = attempt;
-    const fields = JSON.stringify({ ...attempt.fields, attempt: attempt.token });
+    const fields = JSON.stringify({
+      ...attempt.fields,
+      attempt: attempt.token,
+      enclosing_sessions: this.enclosingIds,
+    });
     const body = params ? `${fields.slice(0, -1)},"params":${dumpJson(params, false)}}` : fields;
     const counts = { sent: 0, answered: 0 };
     attempt.session = this.id;
@@ -474,23 +449,6 @@ export class Channel {
       waiting.abort();
     }
   }
-}
-
-/** Returns the denial that replaces an ALLOW if an enclosing budget does not cover the call. */
-function overrun(verdict: Verdict): Verdict {
-  const message = "The budget of an enclosing run does not cover this call.";
-  return {
-    ...verdict,
-    allowed: false,
-    verdict: "DENY",
-    reason: "budget_overrun",
-    reasonClass: "unaffordable",
-    message,
-    modelMessage: `${message} It did not run.`,
-    blockedBy: ENCLOSING_RUN,
-    balance: undefined,
-    ticket: undefined,
-  };
 }
 
 /** Adds a session to the client's event stream, which starts if necessary. */

@@ -149,3 +149,7 @@ def copy_limits(limits: Mapping[str, Any] | None) -> Limits:
         except (TypeError, ValueError) as error:
             raise ValueError(f"limits.{name}: {error}") from None
     return copy
+
+
+def has_budget(sets: list[Limits]) -> bool:
+    return any(each.get("budget_usd") for each in sets)

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from decimal import Decimal
 from os import getpid
 from time import monotonic
 from typing import TYPE_CHECKING, TypeVar
@@ -19,18 +17,12 @@ from haltgate import _context
 from haltgate._adapters.interception import assigned
 from haltgate._local.approvals import Approver
 from haltgate._local.default_rules import DEFAULT_RULES
-from haltgate._local.limits import Limits, has_prices, read_guard_file
-from haltgate._local.totals import (
-    Balance,
-    Total,
-    lowest_budget,
-    warn_about_worker,
-)
+from haltgate._local.limits import Limits, has_budget, has_prices, read_guard_file
 from haltgate._tags import session_tags
 from haltgate._transport.blocking import Transport
 from haltgate._transport.client_logic import Steps, Wait, encode_json, new_id, parse_wait
 from haltgate._transport.http import Request, StrPath, log
-from haltgate._transport.requests import CallRequest, outcome_request, session_path
+from haltgate._transport.requests import CallRequest, session_path
 from haltgate.client import Session
 from haltgate.verdict import Unavailable, Verdict
 
@@ -48,7 +40,6 @@ _REJECTIONS = ("INVALID_REQUEST", "MESSAGE_TOO_LARGE", "FAILED_PRECONDITION")
 _is_async: ContextVar[bool] = ContextVar("haltgate_is_async", default=False)
 # The open runs whose key the application chose. Those with the same key share one session.
 _keyed_runs: set[Run] = set()
-_balance_numbers = itertools.count()
 
 
 class Run(Session):
@@ -72,13 +63,11 @@ class Run(Session):
         self._entries: list[_context.Entry] = []
         # A cluster can have prices that this program does not know.
         is_priced = any(map(has_prices, limits))
-        has_budget = any(each.get("budget_usd") for each in limits)
-        self._may_have_unused_budget = bool(approver) and has_budget and not is_priced
-        # The budget that the runs inside this one draw on, unless the node enforces it by itself.
-        self._total = Total() if has_budget else None
+        self._may_have_unused_budget = bool(approver) and has_budget(limits) and not is_priced
+        # An inherited budget is left to the enclosing run that has it.
+        self._has_own_budget = has_budget(limits)
+        # The runs around this one that have their own budgets, which also pay for its calls.
         self._enclosing: list[Run] = []
-        # The totals that this session is a part of.
-        self._totals: set[Total] = set()
 
     def state(self) -> RunState:
         """Returns the run's counters. It can also be called after the block has ended.
@@ -99,7 +88,7 @@ class Run(Session):
     def __exit__(self, *_: object) -> None:
         _context.leave(self, self._entries.pop())
         self._exit()
-        if self._parent or self._totals:
+        if self._parent or self._enclosing:
             self._transport._run(self._finish())
 
     async def __aenter__(self) -> Self:
@@ -111,7 +100,7 @@ class Run(Session):
     async def __aexit__(self, *_: object) -> None:
         _context.leave(self, self._entries.pop())
         self._exit()
-        if self._parent or self._totals:
+        if self._parent or self._enclosing:
             await self._run_async(self._finish())
 
     def _new_delegate(self) -> Self:
@@ -125,17 +114,15 @@ class Run(Session):
         child = Run(
             self._transport, key, all_limits, self._approver, session_tags(tags, self._tags)
         )
-        # An inherited budget is already a total of an enclosing run.
-        if not lowest_budget([e for e in all_limits if all(e is not own for own in self._limits)]):
-            child._total = None
-        child._enclosing = [*self._enclosing, *([self] if self._total else [])]
-        if any(outer._owner_pid != getpid() for outer in child._enclosing):
-            warn_about_worker(getpid())
+        added = [each for each in all_limits if all(each is not own for own in self._limits)]
+        child._has_own_budget = has_budget(added)
+        child._enclosing = [*self._enclosing, *([self] if self._has_own_budget else [])]
         return child
 
     def _tighten(self, limits: list[Limits], guard_file: StrPath | None) -> None:
         """Adds limits to this run's session."""
         self._limits = self._limits_with(limits, guard_file)
+        self._has_own_budget = has_budget(self._limits)
         # Stopping the watcher makes `_open` register the session again.
         self._watcher.stopped = True
         self._start()
@@ -202,79 +189,18 @@ class Run(Session):
         except Unavailable as error:
             error.args = (_with_field_name(str(error), request.body),)
             raise
-        yield from self._join_totals(id)
-        return id
-
-    def _join_totals(self, id: str) -> Steps[None]:
         for outer in self._enclosing:
-            assert outer._total
+            # Any ID of a run identifies its budget, even if that session has ended.
             if not outer.id:
                 yield from outer._open()
-            outer._total.add(outer.id, (yield from self._balance(outer.id)), is_owner=True)
-            if outer._total not in outer._totals:
-                # From now on, the enclosing run checks its own calls too. The second reading
-                # includes those that it has made since the first.
-                outer._totals = outer._totals | {outer._total}
-                outer._total.update(outer.id, (yield from self._balance(outer.id)))
-            outer._total.add(id, (yield from self._balance(id)))
-            self._totals = self._totals | {outer._total}
+        return id
 
-    def _ask(self, call: CallRequest, wait: float) -> Steps[Verdict]:
-        """Also withdraws an ALLOW whose hold exceeds the total of an enclosing run."""
-        verdict = yield from super()._ask(call, wait)
-        if not (verdict.allowed and self._totals):
-            return verdict
-        try:
-            yield from self._read_balances([call.session_id])
-            # The other sessions may have released holds since they were last read.
-            exceeded = [total for total in self._totals if total.is_exceeded]
-            yield from self._read_balances({id for total in exceeded for id in total.session_ids})
-            if not any(total.is_exceeded for total in exceeded):
-                return verdict
-            outcome = {"execution": "not_started", "attempt": call.attempt}
-            yield from self._transport._report_steps(
-                outcome_request(call.session_id, call.id, outcome)
-            )
-        except BaseException:
-            self._report_not_started(call)
-            raise
-        message = "The call costs more than is left of a budget that several runs share."
-        return replace(
-            verdict,
-            verdict="DENY",
-            reason="budget_overrun",
-            reason_class="unaffordable",
-            message=message,
-            model_message=message,
-            blocked_by="enclosing run",
-            ticket=None,
-            balance=None,
-        )
+    def _enclosing_ids(self) -> list[str]:
+        return [outer.id for outer in self._enclosing]
 
     def _finish(self) -> Steps[None]:
         """Returns what the run has not spent to its parent or to the enclosing runs."""
-        yield from self._wait_for_end()
-        if self._enclosing:
-            yield from self._wait_for_reports(self.id)
-            with suppress(Unavailable):
-                yield from self._read_balances([self.id])
-            if (
-                not any(run._key == self._key for run in _keyed_runs.copy())
-                and not self._pending_ids
-            ):
-                for total in self._totals:
-                    total.remove(self.id)
-
-    def _read_balances(self, ids: Iterable[str]) -> Steps[None]:
-        for id in filter(None, ids):
-            balance = yield from self._balance(id)
-            for total in self._totals:
-                total.update(id, balance)
-
-    def _balance(self, id: str) -> Steps[Balance]:
-        number, request = next(_balance_numbers), Request("GET", session_path(id))
-        state = yield from self._transport._cluster.send(request, dict)
-        return Balance(number, Decimal(state["budget"] or 0))
+        yield from self._wait_for_end() if self._parent else self._wait_for_reports(self.id)
 
     def _parse_wait(self, wait: Wait | None) -> float:
         if wait is None and (not self._approver or self._approver.mode):

@@ -31,17 +31,13 @@ from haltgate._local.limits import (
     copy_limits,
     dollars,
     guard_file_path,
+    has_budget,
     has_prices,
     read_guard_file,
     warn_about_unused_rules,
 )
 from haltgate._local.private_node import LocalClient, NodeAddress, PrivateNode, stop_proxies
 from haltgate._local.run import Run
-from haltgate._local.totals import (
-    lowest_budget,
-    set_node_budget,
-    warn_about_worker,
-)
 from haltgate._models.call import _warn_about_open_calls
 from haltgate._proposal import Proposal
 from haltgate._tags import session_tags
@@ -180,10 +176,6 @@ def init(
         sets = [*filter(None, sets), *([DEFAULT_RULES] if default_rules else [])]
         session = Run(client, key, sets, approver, tags)
         session._start()
-        budget = lowest_budget(sets)
-        if _node:
-            set_node_budget(_node.address, budget, data_dir, key)
-            session._total = None
     except BaseException:
         _stop()
         raise
@@ -191,8 +183,13 @@ def init(
     _init_limits = requested
     _may_warn_about_prices = not any(map(has_prices, guards))
     warn_about_unused_rules(limits, allowed_tools)
-    if budget and _is_worker():
-        warn_about_worker(os.getpid())
+    if has_budget(sets) and _is_worker():
+        log.warning(
+            "the worker process %d has a Haltgate budget of its own, so all processes together can "
+            "spend more; to share one budget, set HALTGATE_URL to a node, and give the agent a "
+            "budget there with `haltgate budget set`",
+            os.getpid(),
+        )
 
 
 def run(
@@ -424,7 +421,8 @@ class _Inheritance:
         approver = session._approver
         local = approver and (approver.node, approver.mode, approver.terminal)
         providers = hooks.named_providers()
-        totals = bool(session._total), bool(session._enclosing)
+        # A delegated session has no key to join, but its ID stands for all of its budgets.
+        enclosing = [session] if session._parent else session._enclosing
         return _join_parent, (
             session._key,
             session._limits,
@@ -432,7 +430,7 @@ class _Inheritance:
             _init_limits,
             local,
             providers,
-            *totals,
+            [(outer.id, outer._key, outer._limits) for outer in enclosing],
         )
 
 
@@ -443,8 +441,7 @@ def _join_parent(
     init_limits: object,
     local: tuple[NodeAddress, str, str | None] | None,
     providers: Mapping[str, str | None] | None,
-    has_total: bool,
-    has_enclosing_total: bool,
+    enclosing: list[tuple[str, str, list[Limits]]],
 ) -> _Inheritance:
     """Makes the parent's session the default session of a spawned worker."""
     global _init_limits
@@ -461,9 +458,10 @@ def _join_parent(
     )
     # Only the parent may end the session.
     session._owner_pid = -1
-    session._total = session._total if has_total else None
-    if has_enclosing_total:
-        warn_about_worker(os.getpid())
+    for id, outer_key, outer_sets in enclosing:
+        outer = Run(session._transport, outer_key, outer_sets, approver)
+        outer.id, outer._owner_pid = id, -1
+        session._enclosing.append(outer)
     session._may_have_unused_budget = False
     _activate(session, providers)
     return _Inheritance()

@@ -185,7 +185,10 @@ class ModelCall:
         else:
             # The cluster has no such denial. It accepts the usage of a new call with any verdict.
             ask = Request(
-                "POST", f"{session_path(request.session_id)}/calls", self.id, request.body
+                "POST",
+                f"{session_path(request.session_id)}/calls",
+                self.id,
+                self._session._with_enclosing(request.body),
             )
             yield from self._session._transport._cluster.decide(ask, 0)
         self._allowed = request

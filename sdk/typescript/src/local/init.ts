@@ -31,10 +31,9 @@ import {
 } from "./limits.js";
 import { interceptFetch, watchRequests } from "./metering.js";
 import type { NodeAddress } from "./private-node.js";
-import { Run } from "./run.js";
+import { type Budget, Run } from "./run.js";
 import { Runtime } from "./runtime.js";
 import { type GuardSources, numericLimits } from "./stored-guards.js";
-import { lowestBudget, refuseBudgetBehindProxy, setNodeBudget } from "./totals.js";
 
 /** The options of `run`. */
 export interface RunOptions extends LimitOptions {
@@ -82,6 +81,7 @@ interface Inheritance {
   tags: Tags | undefined;
   /** This is missing if the parent had not finished starting. */
   limits: Limits[] | undefined;
+  budgets: Budget[];
   isLocal: boolean;
   node: NodeAddress | undefined;
   guardSources: GuardSources | undefined;
@@ -164,20 +164,13 @@ export async function init(options: InitOptions = {}): Promise<void> {
     const sources = { limits, guardFile, maxRepeats };
     guards = await runtime.startNode(dataDir, approvals === "console", sources);
     const numbers = await Promise.all(guards.map((guard) => numericLimits(runtime.node!, guard)));
-    const own = [...sessionSets, ...numbers.flat()];
-    const stored = dataDir ? { dataDir, key: root.key } : undefined;
-    await setNodeBudget(runtime.node!, lowestBudget(own), stored);
-    return own;
+    return [...sessionSets, ...numbers.flat()];
   };
-  const joinCluster = async () => {
-    const own = await withGuardFile(sets, guardFile);
-    if (meterModels) refuseBudgetBehindProxy("init", own);
-    root.joinTotals([], own);
-    return own;
-  };
-  const ready = stopped
-    .then(() => (isLocal ? startLocal() : joinCluster()))
-    .then((own) => (defaultRules ? [...own, DEFAULT_RULES] : own));
+  const ready = stopped.then(async () => {
+    const own = await (isLocal ? startLocal() : withGuardFile(sets, guardFile));
+    root.setBudgets([], own);
+    return defaultRules ? [...own, DEFAULT_RULES] : own;
+  });
   const root: Run = activate(
     new Run(runtime, { key: isLocal && dataDir ? (key ?? "default") : key, tags }, ready),
   );
@@ -207,7 +200,6 @@ export async function init(options: InitOptions = {}): Promise<void> {
  * If `fn` returns a `Response`, the run lasts until its body has ended or is canceled.
  *
  * The promise rejects without calling `fn` if an option is invalid or `init` has not been called.
- * A budget is invalid inside `haltgate run` on a cluster, where it could not apply to model calls.
  * The promise also rejects if `fn` returns a generator or a stream, which would be read outside
  * the run.
  */
@@ -221,8 +213,7 @@ export async function run(...args: unknown[]): Promise<unknown> {
   const tags = sessionTags(options.tags, parent.session.tags);
   const limits = Promise.all([parent.ready, withGuardFile(sets, options.guardFile)]);
   const ready = limits.then(([enclosing, own]) => {
-    if (!parent.runtime.isLocal) refuseBudgetBehindProxy("a run", own);
-    child.joinTotals(parent.totals, own);
+    child.setBudgets(parent.budgets, own);
     return [...enclosing, ...own];
   });
   const child: Run = new Run(parent.runtime, { key, tags }, ready);
@@ -312,6 +303,7 @@ function activate(root: Run): Run {
       return {
         key,
         tags: run.session.tags,
+        budgets: run.budgets,
         limits,
         isLocal,
         node,
@@ -333,10 +325,12 @@ function joinParent(parent: Inheritance, ownLimits: Promise<Limits[]>): Run {
   runtime.guardSources = parent.guardSources;
   if (parent.node) runtime.connect(parent.node);
   const limits = ownLimits.then((own) => {
+    run.setBudgets(parent.budgets, own);
     if (parent.limits) return [...parent.limits, ...own];
     throw new Error("this worker was started too early; await haltgate.init() before starting it");
   });
-  return new Run(runtime, parent, limits, true);
+  const run: Run = new Run(runtime, parent, limits, true);
+  return run;
 }
 
 function endAtExit(session: Session): void {

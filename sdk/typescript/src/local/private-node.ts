@@ -7,7 +7,7 @@
  */
 
 import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, renameSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import type { Socket } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -73,10 +73,16 @@ export function privateProxy({ endpoints, apiKey, sources }: Connections): Promi
       for (const [name, pem] of texts)
         writeFileSync((Object(sdk)[name] = join(directory, name)), pem);
       const input = `${JSON.stringify({ sdk })}\n`;
-      return (await new PrivateServer(["private-proxy"], input, () => proxies.delete(key)).ready())
-        .proxy;
-    } finally {
-      if (directory) rmSync(directory, { recursive: true });
+      const server = new PrivateServer(["private-proxy"], input, () => proxies.delete(key));
+      const { proxy } = await server.ready();
+      // It reads them again for each connection, and deletes its own directory when it exits.
+      const moved = join(proxy.directory!, "cluster");
+      if (directory) renameSync(directory, moved);
+      if (directory) symlinkSync(moved, directory);
+      return proxy;
+    } catch (error) {
+      if (directory) rmSync(directory, { recursive: true, force: true });
+      throw error;
     }
   };
   if (!proxies.has(key))

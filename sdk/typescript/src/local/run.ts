@@ -6,11 +6,10 @@ import { newId } from "../channel.js";
 import { Denied, Unavailable, unavailable, warn } from "../errors.js";
 import type { Session } from "../session.js";
 import type { Tags } from "../tags.js";
-import type { PendingApproval } from "../verdict.js";
+import { type PendingApproval, text } from "../verdict.js";
 import { DEFAULT_RULES } from "./default-rules.js";
 import type { Limits } from "./limits.js";
 import type { Runtime } from "./runtime.js";
-import { lowestBudget, Total } from "./totals.js";
 
 // An approval request expires long before this, which also ends the wait.
 const UNTIL_EXPIRY_MS = 365 * 24 * 3_600_000;
@@ -19,13 +18,21 @@ const NO_APPROVER =
   "a call needs approval, but there is no terminal and no other approver, so it cannot run; " +
   'pass approvals: "console" or a function as approvals to init';
 
+/** A run with a budget of its own, which also pays for the runs inside it. */
+export interface Budget {
+  key: string;
+  limits: Limits[];
+  /** The ID of a session of the run, once it has one. That session may have ended. */
+  id?: string;
+}
+
 export class Run {
   readonly key: string;
   readonly session: Session;
   /** The sets of limits, once `ready` has resolved. */
   limits: Limits[] | undefined;
-  /** The totals of the enclosing runs and of this one, if it has a budget of its own. */
-  readonly totals: Total[] = [];
+  /** The budgets of the enclosing runs and of this one, once `ready` has resolved. */
+  budgets: Budget[] = [];
   readonly #hasCallerKey: boolean;
 
   /** `ready` resolves to the sets of limits when the node is running. Calls wait for it. */
@@ -55,20 +62,10 @@ export class Run {
     );
   }
 
-  /** Makes the `enclosing` totals apply to this run, and adds one if `own` has a budget. */
-  joinTotals(enclosing: Total[], own: Limits[]): void {
-    const { key, session, totals } = this;
-    totals.push(...enclosing);
-    if (lowestBudget(own) < Infinity) totals.push(new Total(key, session));
-    if (totals.length === 0) return;
-    session.channel.afterOpen = async () => {
-      await Promise.all(enclosing.map((total) => total.add(key, session)));
-    };
-    session.channel.enclosing = {
-      cover: async () =>
-        (await Promise.all(totals.map((total) => total.covers(key, session)))).every(Boolean),
-      openModelCalls: () => totals[0]!.openModelCalls,
-    };
+  /** Makes the `enclosing` budgets apply to this run, and adds the budget in `own`, if any. */
+  setBudgets(enclosing: Budget[], own: Limits[]): void {
+    const hasBudget = own.some((limits) => limits.budget_usd);
+    this.budgets = hasBudget ? [...enclosing, { key: this.key, limits: own }] : enclosing;
   }
 
   /** Opens the session, and rejects if the limits are invalid, but not if the cluster is down. */
@@ -89,12 +86,7 @@ export class Run {
   }
 
   /** Denies the later calls of this run, and ends its session unless another run uses it. */
-  async end(): Promise<void> {
-    await this.#close();
-    await Promise.all(this.totals.map((total) => total.remove(this.key, this.session)));
-  }
-
-  #close(): Promise<void> {
+  end(): Promise<void> {
     const { openRuns } = this.runtime;
     openRuns.delete(this);
     const isShared = this.#hasCallerKey && [...openRuns].some(({ key }) => key === this.key);
@@ -111,18 +103,32 @@ export class Run {
     const sets = await this.ready.catch((error: Error) => {
       throw unavailable("not_initialized", `Haltgate did not start: ${error.message}`);
     });
+    const id = await this.#register(this.key, sets, this.session.tags);
+    const ids = [];
+    for (const budget of this.budgets) {
+      if (budget.key === this.key) budget.id = id;
+      else ids.push((budget.id ??= await this.#register(budget.key, budget.limits)));
+    }
+    if (ids.length > 0) this.session.channel.enclosingIds = ids;
+  }
+
+  /** Registers sets of limits for a run, and returns the ID of its session if there are any. */
+  async #register(key: string, sets: Limits[], tags?: Tags): Promise<string> {
+    let id = "";
     // The default rules come last, because their catalog lists every tool and would otherwise
     // disable a later rule for `tool.unlisted`.
     const rank = (limits: Limits) => Number(isDeepStrictEqual(limits, DEFAULT_RULES));
     for (const limits of sets.toSorted((a, b) => rank(a) - rank(b))) {
-      const body = JSON.stringify({ session_key: this.key, limits, tags: this.session.tags });
+      const body = JSON.stringify({ session_key: key, limits, tags });
       try {
-        await this.runtime.transport.send({ method: "POST", path: "/v1/sessions", body }, () => {});
+        const request = { method: "POST", path: "/v1/sessions", body } as const;
+        id = await this.runtime.transport.send(request, (reply) => text(reply, "session"));
       } catch (error) {
         if (error instanceof Denied) error.message = withFieldName(error.message, body);
         throw error;
       }
     }
+    return id;
   }
 
   async #present({ id, tool, verdict, signal }: PendingApproval): Promise<void> {

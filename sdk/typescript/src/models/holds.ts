@@ -79,7 +79,12 @@ export async function adoptDenial(
   if (!verdict) {
     // The cluster has no such denial. It accepts the usage of a new call with any verdict.
     const { id, session, token } = attempt;
-    const body = JSON.stringify({ model, model_call: requestFields(options), attempt: token });
+    const body = JSON.stringify({
+      model,
+      model_call: requestFields(options),
+      attempt: token,
+      enclosing_sessions: channel.enclosingIds,
+    });
     const request = { method: "POST", path: `${sessionPath(session)}/calls`, id, body } as const;
     verdict = await channel.transport.send(request, (body) => parseVerdict(body, id));
   }
