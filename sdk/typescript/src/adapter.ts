@@ -3,7 +3,7 @@
  *
  * An adapter names the tool with `toolName`, and passes the name and the validated arguments to
  * `Authorizer.begin`. If the call is allowed, it receives an `Execution`, runs the tool once with
- * exactly the execution's values, and reports the outcome. Model calls use `Meter`.
+ * exactly the execution's values, and reports the outcome. Model calls use `Step`.
  */
 
 import { AsyncLocalStorage } from "node:async_hooks";
@@ -15,7 +15,6 @@ import { differsOnlyInGenerated, isSame, paramsOf } from "./adapter-arguments.js
 import type { Call, CallOptions } from "./call.js";
 import { current, currentSession } from "./local/current.js";
 import { ApprovalPending, checkOptions, Denied, RunStopped, Unavailable } from "./errors.js";
-import { anySignal } from "./models/fetch.js";
 import type { Outcome } from "./outcome.js";
 import { encodeParams } from "./params.js";
 import type { Session } from "./session.js";
@@ -431,4 +430,14 @@ function sameTool(session: Session, key: CallKey): Remembered[] {
 
 function joinPath(...parts: (string | undefined)[]): string {
   return parts.filter(Boolean).join("/");
+}
+
+/** Works like `AbortSignal.any`, whose result Node 20 can garbage collect while it is in use. */
+export function anySignal(signals: (AbortSignal | undefined)[]) {
+  const controller = new AbortController();
+  const abort = () => controller.abort(signals.find((signal) => signal?.aborted)?.reason);
+  for (const signal of signals) signal?.addEventListener("abort", abort);
+  if (signals.some((signal) => signal?.aborted)) abort();
+  const release = () => signals.forEach((signal) => signal?.removeEventListener("abort", abort));
+  return { signal: controller.signal, release };
 }

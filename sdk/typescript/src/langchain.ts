@@ -111,11 +111,7 @@ export function guardToolNode<T extends { tools: unknown[] }>(
   return guarded;
 }
 
-/**
- * Returns a callback handler that meters the model calls that do not pass through the middleware.
- *
- * A callback cannot change a request, so it cannot lower the output limit.
- */
+/** Returns a callback handler that meters the model calls that bypass the middleware. */
 export function haltgateCallback(options: AdapterOptions = {}): BaseCallbackHandler {
   return new ModelCallback(new Authorizer(options));
 }

@@ -20,12 +20,11 @@ import { asSchema, gateway, jsonSchema, wrapLanguageModel } from "ai";
 
 import { copy } from "./adapter-arguments.js";
 import type { AdapterOptions, Arguments, Execution, Values } from "./adapter.js";
-import { Meter } from "./adapter-metering.js";
+import { Step } from "./adapter-step.js";
 import { Authorizer, applySchema, toolName } from "./adapter.js";
 import { guardedTools } from "./guard.js";
 import { Denied, RunStopped, warn } from "./errors.js";
-import { isRecord } from "./json.js";
-import { object } from "./models/json.js";
+import { isRecord, object } from "./json.js";
 import type { Usage } from "./models/usage.js";
 import { shared } from "./shared.js";
 
@@ -53,8 +52,6 @@ export interface GuardToolsOptions extends AdapterOptions, GuardModelOptions {
 }
 
 const OTHER_OPTIONS = ["subagent", "mcpServer", "namespace"];
-// This is more than any response has.
-const READ_AHEAD_PARTS = 1_000_000;
 // The options of each guarded `execute` function.
 const guarded = shared("vercelAi.guardedTools", () => new WeakMap<Execute, GuardToolsOptions>());
 
@@ -80,7 +77,7 @@ export function guardTools<T extends ToolSet>(tools: T, options: GuardToolsOptio
 }
 
 /**
- * Returns a model that reserves the cost of each request before it is sent, and reports its tokens.
+ * Returns a model whose requests are authorized and charged in the session.
  *
  * @param model A model, or the ID of one at the default provider, such as `openai/gpt-4o`.
  * @throws TypeError if the model is from a provider for AI SDK 5.
@@ -103,54 +100,34 @@ export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageMod
   const authorizer = new Authorizer(options, OTHER_OPTIONS);
   let hasWarned = false;
 
-  async function begin(model: Model, params: ModelParams) {
+  function begin(model: Model, params: ModelParams) {
     const hasTools = params.tools?.some((tool) => tool.type === "function");
     if (hasTools && !guardedTools.exist && !hasWarned) {
       hasWarned = true;
       warn("guardModel does not check the calls of tools; pass the tools to guardTools");
     }
-    // Anthropic's provider adds the thinking budget to `maxOutputTokens`.
-    const thinking = object(params.providerOptions?.["anthropic"]?.["thinking"]);
-    const isThinking = thinking["type"] === "enabled" && model.modelId.includes("claude");
-    const thinkingTokens = (isThinking && Number(thinking["budgetTokens"])) || 0;
-    const url = baseUrl(model);
-    const meter = await Meter.begin(authorizer, {
-      model: model.modelId,
-      prompt: [params.prompt, params.tools ?? [], params.responseFormat],
-      limit: params.maxOutputTokens && params.maxOutputTokens + thinkingTokens,
-      thinkingTokens,
-      url,
-      // The AI SDK retries outside of middleware, so each attempt has its own meter.
-      seesRetries: true,
-      // The official providers use the global `fetch` unless they are given another.
-      fetch: url && (object(object(model)["config"])["fetch"] ?? globalThis.fetch),
-      subagent: options.subagent,
-      signal: params.abortSignal,
-    });
-    const paramsWith = (abortSignal: AbortSignal) => {
-      const maxOutputTokens = meter.limit ? meter.limit - thinkingTokens : params.maxOutputTokens;
-      return { ...params, maxOutputTokens, abortSignal };
-    };
-    return { meter, paramsWith };
+    const [prompt, signal] = [[params.prompt, params.tools], params.abortSignal];
+    const { subagent } = options;
+    return new Step(authorizer, { model: model.modelId, prompt, subagent, signal }).begin();
   }
 
   return {
     specificationVersion: "v3",
     async wrapGenerate({ model, params }) {
-      const { meter, paramsWith } = await begin(model, params);
-      return meter.sendUnstreamed(
-        (signal) => model.doGenerate(paramsWith(signal)),
-        (result) => {
-          meter.received(result.content);
-          return meter.done(toUsage(result.usage));
-        },
-      );
+      const step = await begin(model, params);
+      const abortSignal = step.signal;
+      const result = await step.send(() => model.doGenerate({ ...params, abortSignal }));
+      step.received(result.content);
+      step.usage = toUsage(result.usage);
+      await step.end();
+      return result;
     },
     async wrapStream({ model, params }) {
       try {
-        const { meter, paramsWith } = await begin(model, params);
-        const result = await meter.send(() => model.doStream(paramsWith(meter.signal)));
-        return { ...result, stream: meteredStream(result.stream, meter) };
+        const step = await begin(model, params);
+        const abortSignal = step.signal;
+        const result = await step.send(() => model.doStream({ ...params, abortSignal }));
+        return { ...result, stream: followedStream(result.stream, step) };
       } catch (error) {
         if (!(error instanceof Denied)) throw error;
         // `streamText` only logs a thrown error, so `textStream` would end as if it were complete.
@@ -277,31 +254,26 @@ function withNotice(output: ModelOutput, text: string): ModelOutput {
   return { ...output, type, value: `${value}\n\n${text}` };
 }
 
-/** Returns a copy of a model's stream that ends `meter`, and fails if the session is halted. */
-function meteredStream(source: ModelStream, meter: Meter): ModelStream {
+/** Returns a copy of a model's stream that ends `step`, and fails if the session is halted. */
+function followedStream(source: ModelStream, step: Step): ModelStream {
   const reader = source.getReader();
-  // This ends a pending read and the hold even if the application has stopped reading.
-  const stop = (reason: unknown) => Promise.allSettled([reader.cancel(), meter.failed(reason)]);
-  meter.signal.addEventListener("abort", () => stop(meter.signal.reason));
+  const cancel = async () => void (await Promise.allSettled([reader.cancel(), step.end()]));
+  step.signal.addEventListener("abort", cancel);
   const parts: UnderlyingSource<StreamPart> = {
     async pull(stream) {
-      try {
-        meter.signal.throwIfAborted();
-        const { done, value: part } = await reader.read();
-        meter.signal.throwIfAborted();
-        if (done) return await meter.done().then(() => stream.close());
-        if ("delta" in part) meter.received(part.delta);
-        if (part.type === "finish") await meter.done(toUsage(part.usage));
-        stream.enqueue(part);
-      } catch (error) {
-        await stop(error);
-        throw await meter.failed(error);
+      const { done, value: part } = await step.send(() => reader.read());
+      if (done) return step.end().then(() => stream.close());
+      if ("delta" in part) step.received(part.delta);
+      if (part.type === "finish") {
+        step.usage = toUsage(part.usage);
+        await step.end();
       }
+      stream.enqueue(part);
     },
-    cancel: async (reason) => void (await stop(reason)),
+    cancel,
   };
-  // Reading ahead also settles a stream that the application drops without canceling it.
-  return new ReadableStream(parts, { highWaterMark: meter.isCounting ? READ_AHEAD_PARTS : 1 });
+  // Reading ahead also charges a stream that the application drops without canceling it.
+  return new ReadableStream(parts, { highWaterMark: step.requests.reachedProxy ? 1 : Infinity });
 }
 
 function toUsage({ inputTokens, outputTokens }: ModelUsage): Usage {
@@ -311,11 +283,4 @@ function toUsage({ inputTokens, outputTokens }: ModelUsage): Usage {
     cacheReadTokens: inputTokens.cacheRead,
     cacheWriteTokens: inputTokens.cacheWrite,
   };
-}
-
-/** Returns the URL of a model, which the official providers keep in a private field. */
-function baseUrl(model: Model): string | undefined {
-  const { baseURL, url } = object(object(model)["config"]);
-  const found = typeof url === "function" ? url({ path: "", modelId: model.modelId }) : baseURL;
-  return typeof found === "string" ? found : undefined;
 }

@@ -7,7 +7,7 @@ import { type Arguments, type Authorizer, type Origin, type Values } from "../ad
 import { type Execution, paramsOf, refusal } from "../adapter.js";
 import { Denied, RunStopped } from "../errors.js";
 import { InProcessTools } from "./in-process.js";
-import type { Turn } from "./turn.js";
+import type { ClaudeProcess } from "./process.js";
 
 type Output = sdk.SyncHookJSONOutput;
 
@@ -31,7 +31,7 @@ export class Hooks {
 
   constructor(
     private readonly authorizer: Authorizer,
-    private readonly turn: Turn,
+    private readonly child: ClaudeProcess,
     private readonly own: sdk.Options,
   ) {
     this.inProcess = new InProcessTools(own.mcpServers ?? {});
@@ -59,8 +59,7 @@ export class Hooks {
     add("PostToolUse", (event) => this.after(event), "continue");
     add("PostToolUseFailure", (event) => this.after(event), "continue");
     add("PostToolBatch", (event) => this.afterBatch(event), "block");
-    add("PreCompact", () => this.turn.readInitialTotals().then(() => ({})), "continue");
-    add("UserPromptSubmit", (event) => this.beforeModel(event.prompt, event), "block");
+    add("UserPromptSubmit", () => this.beforeModel(), "block");
     const { canUseTool } = this.own;
     return { hooks, canUseTool: canUseTool && this.wrapPermissionCallback(canUseTool) };
   }
@@ -77,8 +76,8 @@ export class Hooks {
   }
 
   /** Ends the turn unless Claude Code may send its next request to the model. */
-  private async beforeModel(newInput: unknown, event: sdk.BaseHookInput): Promise<Output> {
-    await this.turn.beforeRequest(newInput, event.agent_id);
+  private async beforeModel(): Promise<Output> {
+    await this.child.beforeRequest();
     return this.endOfTurn();
   }
 
@@ -107,7 +106,7 @@ export class Hooks {
     for (const { tool_use_id: id } of event.tool_calls) {
       this.take(event.agent_id, id)?.execution?.notStarted();
     }
-    return this.beforeModel(event.tool_calls, event);
+    return this.beforeModel();
   }
 
   /**
@@ -178,7 +177,7 @@ export class Hooks {
       return (call.execution = execution);
     } catch (error) {
       if (!(error instanceof RunStopped)) throw error;
-      return (this.turn.denial = error);
+      return (this.child.denial = error);
     } finally {
       signal.removeEventListener("abort", cancel);
     }
@@ -205,7 +204,7 @@ export class Hooks {
   }
 
   private endOfTurn(): Output {
-    return this.turn.denial ? { continue: false, stopReason: this.turn.denial.message } : {};
+    return this.child.denial ? { continue: false, stopReason: this.child.denial.message } : {};
   }
 }
 

@@ -1,31 +1,38 @@
 /** The metering of the model calls of LangChain agents and LangGraph graphs. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { Readable } from "node:stream";
 
-import type { BaseCallbackHandler } from "@langchain/core/callbacks/base";
+import { BaseCallbackHandler } from "@langchain/core/callbacks/base";
+import { registerConfigureHook, setContextVariable } from "@langchain/core/context";
+import { BaseChatModel } from "@langchain/core/language_models/chat_models";
+import { BaseLLM } from "@langchain/core/language_models/llms";
 import { AIMessage, type BaseMessage } from "@langchain/core/messages";
 import type { ChatGeneration, LLMResult } from "@langchain/core/outputs";
-import { isLangChainTool } from "@langchain/core/tools";
-import { convertToOpenAITool } from "@langchain/core/utils/function_calling";
 import type { ModelRequest } from "langchain";
 
-import { Meter, checkRun } from "../adapter-metering.js";
-import { type Authorizer } from "../adapter.js";
-import { meteredSession } from "../local/metering.js";
+import { Step } from "../adapter-step.js";
+import type { Authorizer } from "../adapter.js";
+import { Denied } from "../errors.js";
+import { currentStep, type ModelStep } from "../models/step.js";
 import type { Usage } from "../models/usage.js";
 import { shared } from "../shared.js";
-import { followStreams, observeOutput, OutputObserver, streamRequests } from "./streams.js";
 
 // Chat models have no common interface for their settings.
 type Model = Record<string, any>;
+type StartArguments = Parameters<NonNullable<BaseCallbackHandler["handleChatModelStart"]>>;
 
-// The providers whose integrations send their requests with the global `fetch`.
-const FETCH_PROVIDERS = ["openai", "azure", "anthropic"];
+const CALLBACK = "HaltgateCallback";
+// The middleware's step in this context.
+const runningStep = shared("langchain.runningStep", () => new AsyncLocalStorage<Step>());
+// The callback's steps by run ID. A stream keeps its own, so that an abandoned one is freed.
+const streamSteps = new AsyncLocalStorage<Map<string, Step>>();
+const otherSteps = new Map<string, Step>();
+const steps = () => streamSteps.getStore() ?? otherSteps;
+// A batch starts all of its runs in one context, so they share their requests.
+const batches = new WeakMap<object, ModelStep>();
 
-// Whether the middleware is metering the model call that runs in this context.
-const isMetered = shared("langchain.isMetered", () => new AsyncLocalStorage<true>());
-
-/** Authorizes a request of an agent, sends it with `handler`, and reports its usage. */
+/** Sends a request of an agent with `handler`, as one step. */
 export async function meterModelCall<Request extends ModelRequest<any, any>, Response>(
   authorizer: Authorizer,
   request: Request,
@@ -37,130 +44,114 @@ export async function meterModelCall<Request extends ModelRequest<any, any>, Res
   const model: Model = (await given["_getModelInstance"]?.({ configurable })) ?? given;
   const chatModel: Model = model["bound"] ?? model;
   const params = chatModel["getLsParams"]?.({ ...request.modelSettings }) ?? {};
-  const limit = chatModel["maxTokens"] ?? chatModel["maxOutputTokens"] ?? params.ls_max_tokens;
-  const tools = request.tools.map((tool) =>
-    isLangChainTool(tool) ? convertToOpenAITool(tool) : tool,
-  );
-  const meter = await Meter.begin(authorizer, {
+  const step = await new Step(authorizer, {
     model: params.ls_model_name ?? chatModel["model"],
-    prompt: [contents([request.systemMessage, ...request.messages]), tools],
-    limit: limit > 0 ? limit : undefined,
-    canLimit: canLimit(model),
-    thinkingTokens: chatModel["thinking"]?.budget_tokens,
+    prompt: contents([request.systemMessage, ...request.messages]),
     provider: params.ls_provider,
-    url: chatModel["clientConfig"]?.baseURL ?? chatModel["apiUrl"],
-    fetch: FETCH_PROVIDERS.includes(params.ls_provider) && fetchOf(chatModel),
     signal,
-  });
-  const response = await meter.send(() => {
-    const limited = meter.limit ? { ...request, model: withLimit(model, meter.limit) } : request;
-    const send = () => isMetered.run(true, async () => handler(limited));
-    const sent = meter.isCounting ? observeOutput(meter, send) : send();
-    // LangGraph cancels the request when this error ends the run.
-    return unlessAborted(sent, meter.signal);
-  });
+  }).begin();
+  // Only a callback sees the parts of a stream.
+  setContextVariable(CALLBACK, new ModelCallback(authorizer));
+  registerConfigureHook({ contextVar: CALLBACK, inheritable: false });
+  const response = await step.send(() => runningStep.run(step, () => handler(request)));
   // A structured response comes with several messages, of which the first is the model's.
   const messages: unknown[] = Object(response).messages ?? [response];
-  await report(meter, messages.find(AIMessage.isInstance));
+  await report(step, messages.find(AIMessage.isInstance));
   return response;
 }
 
-/** Returns the `fetch` function of a model, whose client is created at its first request. */
-function fetchOf(model: Model): unknown {
-  const client = model["client"] ?? model["completions"]?.client ?? model["batchClient"];
-  return (client ?? model["clientConfig"] ?? model["clientOptions"])?.fetch ?? globalThis.fetch;
-}
-
-/** Returns whether `withLimit` works. A view of an object cannot use its private fields. */
-function canLimit(model: Model): boolean {
-  for (let type = model.constructor; type; type = Object.getPrototypeOf(type)) {
-    if (typeof type === "function" && `${type}`.includes("this.#")) return false;
-  }
-  return "maxTokens" in model;
-}
-
-/** Returns a view of `model` with an output limit, which is not an option of a single call. */
-function withLimit(model: Model, maxTokens: number): Model {
-  const limited = Object.assign(Object.create(model), { maxTokens });
-  // `ChatOpenAI` creates a new model from its `fields` when tools are bound to it.
-  if ("fields" in model) {
-    limited.fields = { ...model["fields"], maxTokens, maxCompletionTokens: undefined };
-  }
-  return limited;
-}
-
-function unlessAborted<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
-  return new Promise((resolve, reject) => {
-    const abort = () => reject(signal.reason);
-    signal.addEventListener("abort", abort);
-    promise.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
-  });
-}
-
 /** Meters the model calls of a custom graph, a tool or other middleware. */
-export class ModelCallback extends OutputObserver {
-  override name = "HaltgateCallback";
-  // By default, the error of a callback does not stop the call.
+export class ModelCallback extends BaseCallbackHandler {
+  name = CALLBACK;
+  // By default, LangChain neither waits for a callback nor stops the call after its error.
+  override awaitHandlers = true;
   override raiseError = true;
-  private readonly meters = new Map<string, Meter>();
 
   constructor(private readonly authorizer: Authorizer) {
-    super((runId) => this.meters.get(runId));
-    followStreams();
+    super();
   }
 
-  override handleChatModelStart(
-    ...[, messages, runId, , extra, , metadata]: Parameters<
-      NonNullable<BaseCallbackHandler["handleChatModelStart"]>
-    >
-  ) {
-    return this.begin(runId, contents(messages.flat()), extra, metadata);
+  override copy(): this {
+    return this;
   }
 
-  override handleLLMStart(
-    ...[, prompts, runId, , extra, , metadata]: Parameters<
-      NonNullable<BaseCallbackHandler["handleLLMStart"]>
-    >
-  ) {
-    return this.begin(runId, prompts, extra, metadata);
+  override async handleChatModelStart(...args: StartArguments) {
+    const [, messages, runId, , extra = {}, , metadata] = args;
+    if (runningStep.getStore()) return;
+    const step = new Step(this.authorizer, {
+      model: metadata?.["ls_model_name"] ?? Object(extra["invocation_params"]).model,
+      prompt: contents(messages.flat()),
+      provider: metadata?.["ls_provider"] as string | undefined,
+      signal: Object(extra["options"]).signal,
+    });
+    batches.set(extra, (step.requests = batches.get(extra) ?? step.requests));
+    // Until its first `await`, this method shares its context with the code that sends the request.
+    currentStep.enterWith(step.requests);
+    steps().set(runId, await step.begin());
   }
 
-  override async handleLLMEnd({ generations }: LLMResult, runId: string) {
-    const meter = this.take(runId);
+  override handleLLMStart(model: StartArguments[0], prompts: string[], runId: string, ...rest: []) {
+    const messages = prompts.map((prompt) => new AIMessage(prompt));
+    return this.handleChatModelStart(model, [messages], runId, ...rest);
+  }
+
+  override handleLLMNewToken(token: string, _index: unknown, runId: string) {
+    const step = steps().get(runId);
+    (step ?? runningStep.getStore())?.received(token);
+    if (step?.signal.reason instanceof Denied) throw step.signal.reason;
+  }
+
+  override handleChatModelStreamEvent(event: Model, runId: string) {
+    this.handleLLMNewToken(event["delta"]?.text ?? "", undefined, runId);
+  }
+
+  override async handleLLMEnd({ generations }: LLMResult, runId: string, ...rest: any[]) {
     // Each candidate of a response has the usage of the whole response.
     const [first] = generations.flat() as Partial<ChatGeneration>[];
-    if (meter)
-      await report(meter, (first?.message as AIMessage) ?? new AIMessage(first?.text ?? ""));
+    const reply = (first?.message as AIMessage) ?? new AIMessage(first?.text ?? "");
+    const step = steps().get(runId);
+    steps().delete(runId);
+    const owner = step ?? runningStep.getStore();
+    if (owner) owner.isFree = Boolean(rest[2]?.cached);
+    if (step) await report(step, reply);
   }
 
   override async handleLLMError(error: unknown, runId: string) {
-    await this.take(runId)?.failed(error);
+    const step = steps().get(runId);
+    steps().delete(runId);
+    // LangChain logs each error of a callback.
+    await step?.end(error).catch((denial) => denial === error || Promise.reject(denial));
   }
+}
 
-  private async begin(runId: string, input: unknown[], extra: Model = {}, metadata: Model = {}) {
-    if (isMetered.getStore()) return;
-    // The global `fetch` of `init` meters this request in the same session anyway.
-    const usesFetch = FETCH_PROVIDERS.includes(metadata["ls_provider"]);
-    if (usesFetch && meteredSession() === this.authorizer.session) return checkRun(this.authorizer);
-    const meter = await Meter.begin(this.authorizer, {
-      model: metadata["ls_model_name"] ?? extra["invocation_params"]?.model,
-      prompt: [input, extra["invocation_params"]?.tools],
-      limit: metadata["ls_max_tokens"],
-      canLimit: false,
-      provider: metadata["ls_provider"],
-    });
-    const last = input.at(-1);
-    const content = Object(last).content ?? last;
-    meter.announce(typeof content === "string" ? content : (content?.[0]?.text ?? ""));
-    this.meters.set(runId, meter);
-    streamRequests.getStore()?.push({ meter, end: () => this.handleLLMError(undefined, runId) });
-  }
-
-  private take(runId: string): Meter | undefined {
-    const meter = this.meters.get(runId);
-    this.meters.delete(runId);
-    return meter;
-  }
+for (const prototype of [BaseChatModel.prototype, BaseLLM.prototype] as Model[]) {
+  const { _generateUncached: generate, _streamIterator: stream } = prototype;
+  // A model with a cache starts its runs in another context, and passes them as the last argument.
+  prototype["_generateUncached"] = function (...args: any[]) {
+    const requests = steps().get(args[3]?.[0]?.runId)?.requests;
+    const send = () => generate.apply(this, args);
+    return requests ? currentStep.run(requests, send) : send();
+  };
+  // No callback runs when the consumer of a stream stops reading.
+  prototype["_streamIterator"] = async function* (...args: unknown[]) {
+    const [source, own] = [stream.apply(this, args), new Map<string, Step>()];
+    const next = () => streamSteps.run(own, () => source.next());
+    let rest: AsyncIterable<unknown> = { [Symbol.asyncIterator]: () => ({ next }) };
+    try {
+      const first = await next();
+      if (first.done) return;
+      // Reading ahead also charges a stream that the application drops without canceling it.
+      if ([...own.values()].some(({ requests }) => !requests.reachedProxy)) {
+        rest = Readable.from(rest, { highWaterMark: 2 ** 30 });
+      }
+      yield first.value;
+      yield* rest;
+    } finally {
+      // A generator that is being read closes only after its next part, which may never arrive.
+      source.return().catch(() => {});
+      await Promise.allSettled([...own.values()].map((step) => step.end()));
+    }
+  };
 }
 
 /** Returns the parts of messages that a model reads or writes, without their metadata. */
@@ -170,9 +161,10 @@ function contents(messages: BaseMessage[]): object[] {
   });
 }
 
-function report(meter: Meter, reply: AIMessage | undefined): Promise<void> {
-  if (reply) meter.received(contents([reply]), { isWhole: true });
-  return meter.done(reply && usageOf(reply));
+function report(step: Step, reply: AIMessage | undefined): Promise<void> {
+  step.usage = reply && usageOf(reply);
+  if (reply && !step.receivedTokens) step.received(contents([reply]));
+  return step.end();
 }
 
 function usageOf(reply: AIMessage): Usage {

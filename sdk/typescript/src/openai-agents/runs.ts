@@ -8,19 +8,12 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
-import type {
-  Model,
-  ModelProvider,
-  ModelRequest,
-  ModelResponse,
-  Runner,
-  StreamEvent,
-} from "@openai/agents";
+import type { Model, ModelProvider, ModelRequest, Runner } from "@openai/agents";
 
-import { Meter } from "../adapter-metering.js";
+import { Step } from "../adapter-step.js";
 import { type Authorizer } from "../adapter.js";
 import { RunStopped } from "../errors.js";
-import { object } from "../models/json.js";
+import { object } from "../json.js";
 import type { Usage } from "../models/usage.js";
 import { shared } from "../shared.js";
 import { type Sdk, withMethods } from "./sdk.js";
@@ -32,9 +25,6 @@ interface Scope {
   /** The results of the runs that a tool has started. */
   results?: { interruptions?: unknown[] }[];
 }
-
-// The names under which `providerData` can contain an output limit.
-const LIMIT_FIELDS = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
 
 const scopes = shared("openAiAgents.scopes", () => new AsyncLocalStorage<Scope>());
 // Maps each runner class, provider and model to its wrapper, and each wrapper to itself.
@@ -107,98 +97,66 @@ function wrapModel(model: Model, name: string | undefined): Model {
   if (wrappers.get(model) === model) return model;
   return withMethods(model, {
     async getResponse(request) {
-      const meter = await begin(model, name, request);
-      if (!meter) return model.getResponse(request);
-      const report = (response: ModelResponse) => {
-        meter.received(response.output);
-        return meter.done(usageOf(response));
-      };
-      return meter
-        .sendUnstreamed(
-          (signal) => model.getResponse({ ...withLimit(request, meter), signal }),
-          report,
-        )
-        .catch((error: unknown) => Promise.reject(stopIfTruncated(meter, error)));
+      const step = await begin(model, name, request);
+      if (!step) return model.getResponse(request);
+      const response = await send(step, () =>
+        model.getResponse({ ...request, signal: step.signal }),
+      );
+      step.received(response.output);
+      step.usage = usageOf(response);
+      await step.end();
+      return response;
     },
 
     async *getStreamedResponse(request) {
-      const meter = await begin(model, name, request);
-      yield* meter ? meteredStream(model, request, meter) : model.getStreamedResponse(request);
+      const step = await begin(model, name, request);
+      if (!step) return yield* model.getStreamedResponse(request);
+      const start = () => model.getStreamedResponse({ ...request, signal: step.signal });
+      const events = (await step.send(start))[Symbol.asyncIterator]();
+      try {
+        while (true) {
+          const { done, value: event } = await send(step, () => events.next());
+          if (done) return;
+          if (event.type === "output_text_delta") step.received(event.delta);
+          if (event.type === "response_started") step.received("");
+          if (event.type === "response_done") {
+            step.usage = usageOf(event.response);
+            await step.end();
+          }
+          yield event;
+        }
+      } finally {
+        // A halted model may still be busy, so its cleanup is not awaited.
+        events.return?.().catch(() => {});
+        await step.end();
+      }
     },
   });
-}
-
-async function* meteredStream(model: Model, request: ModelRequest, meter: Meter) {
-  let events!: AsyncIterator<StreamEvent>;
-  let next = await meter.send(() => {
-    events = model.getStreamedResponse(withLimit(request, meter))[Symbol.asyncIterator]();
-    return events.next();
-  });
-  let isReported = false;
-  try {
-    for (; !next.done; next = await events.next()) {
-      const event = next.value;
-      if (event.type === "response_done") {
-        isReported = true;
-        meter.received(event.response.output);
-        await meter.done(usageOf(event.response));
-      } else if (event.type === "model") {
-        const { delta, choices } = object(event.event);
-        meter.received(delta ?? object(object(choices)[0])["delta"]);
-      }
-      if (!isReported) meter.signal.throwIfAborted();
-      yield event;
-    }
-  } catch (error) {
-    if (isReported) throw error;
-    isReported = true;
-    throw stopIfTruncated(meter, await meter.failed(error));
-  } finally {
-    if (!isReported) await meter.done();
-    await events.return?.();
-  }
 }
 
 function begin(model: Model, name: string | undefined, request: ModelRequest) {
   const agent = scopes.getStore()?.agent;
   if (!agent) return undefined;
-  const { providerData = {}, maxTokens } = request.modelSettings;
-  const otherLimit = LIMIT_FIELDS.map((field) => providerData[field]).find(Boolean);
-  const fields = object(model);
-  const names = [fields["_model"], name, fields["model"]];
-  return Meter.begin(agent.authorizer, {
+  const names = [object(model)["_model"], name, object(model)["model"]];
+  return new Step(agent.authorizer, {
     model: names.find((each): each is string => typeof each === "string" && each !== ""),
-    prompt: [
-      request.systemInstructions,
-      request.input,
-      request.tools,
-      request.handoffs,
-      request.outputType,
-    ],
-    limit: otherLimit ?? maxTokens,
-    canLimit: !otherLimit,
-    thinkingTokens: providerData["thinking"]?.budget_tokens,
-    url: object(fields["_client"])["baseURL"] as string | undefined,
-    fetch: object(fields["_client"])["fetch"],
+    prompt: [request.systemInstructions, request.input, request.tools],
     subagent: agent.name,
     signal: request.signal,
-  });
-}
-
-function withLimit(request: ModelRequest, { limit, signal }: Meter): ModelRequest {
-  const modelSettings = { ...request.modelSettings, ...(limit && { maxTokens: limit }) };
-  return { ...request, modelSettings, signal };
+  }).begin();
 }
 
 /** The Responses API's model throws an error if a response reaches its output limit. */
-function stopIfTruncated(meter: Meter, error: unknown): unknown {
-  if (!meter.loweredLimit || !/terminal state "(response\.)?incomplete"/.test(`${error}`)) {
-    return error;
-  }
-  const message =
-    `Haltgate stopped the run, because its budget paid for only ${meter.loweredLimit} tokens of the ` +
-    "response (budget_exhausted)";
-  return new RunStopped(message, { reason: "budget_exhausted", modelMessage: message });
+function send<T>(step: Step, request: () => Promise<T>): Promise<T> {
+  return step.send(async () => {
+    try {
+      return await request();
+    } catch (error) {
+      if (!/terminal state "(response\.)?incomplete"/.test(`${error}`)) throw error;
+      step.usage = { inputTokens: 0, outputTokens: step.requests.loweredLimit ?? 0 };
+      throw error;
+    }
+  });
 }
 
 function usageOf({ usage, providerData }: { usage: object; providerData?: object }): Usage {

@@ -6,6 +6,7 @@ import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
+import { setTimeout } from "node:timers/promises";
 import { promisify } from "node:util";
 
 import { cleanEnvironment } from "../../src/local/executable.js";
@@ -68,15 +69,15 @@ export class Cluster {
   }
 
   /** Approves or rejects a request, or replaces the parameters of its call. */
-  decide(approval: string, decision: "approve" | "reject" | object): Promise<void> {
+  decide(approval: string, decision: "approve" | "reject" | object): Promise<unknown> {
     if (typeof decision === "string") return this.cli("approver", "approvals", decision, approval);
     const options = ["--params", JSON.stringify(decision), "--reason", EDIT_NOTE];
     return this.cli("approver", "approvals", "modify", approval, ...options);
   }
 
   /** Engages the kill switch for a session. */
-  halt(session: string): Promise<void> {
-    return this.cli("admin", "kill", "engage", `session/${session}`, "--reason", "conformance");
+  async halt(session: string): Promise<void> {
+    await this.cli("admin", "kill", "engage", `session/${session}`, "--reason", "conformance");
   }
 
   /** Returns new tags, whose calls have a budget of `limit` tokens. */
@@ -84,6 +85,27 @@ export class Cluster {
     const options = ["--org=acme", "--unit=tokens", "--where=tag:capped=yes", "--each=tag:trial"];
     await this.cli("admin", "budget", "set", "conformance", `${limit}`, ...options);
     return { capped: "yes", trial: crypto.randomUUID() };
+  }
+
+  /** Waits until no model call of a session holds money, and returns the facts of each charge. */
+  async charges(session: string): Promise<Record<string, any>[]> {
+    const search = ["audit", "search", `--session=${session}`, "--output=json"];
+    for (const end = performance.now() + 60_000; performance.now() < end; await setTimeout(100)) {
+      const entries: Record<string, any>[] = JSON.parse(await this.cli("admin", ...search));
+      const calls = (field: string, value: string) => {
+        const found = entries.filter((each) => each.model_call && each[field] === value);
+        return new Map(found.map((each) => [each.call_number, each]));
+      };
+      const [allowed, settled] = [calls("verdict", "ALLOW"), calls("kind", "settlement")];
+      if ([...allowed.keys()].some((number) => !settled.has(number))) continue;
+      return [...settled]
+        .filter(([, each]) => each.cost_nanos)
+        .map(([number, each]) => ({
+          ...allowed.get(number)?.decoded_facts,
+          ...each.decoded_facts,
+        }));
+    }
+    throw new Error("a model call was not reported");
   }
 
   /** Stops the node and deletes its directory. */
@@ -100,7 +122,7 @@ export class Cluster {
   }
 
   /** Runs a CLI command with the certificate of `user`. */
-  async cli(user: "admin" | "approver", ...args: string[]): Promise<void> {
+  async cli(user: "admin" | "approver", ...args: string[]): Promise<string> {
     const script = await readFile(join(this.directory, "env"), "utf8");
     const settings = [...script.matchAll(/(HALTGATE_\w+)='?([^'\n]*)/g)];
     const env = {
@@ -109,6 +131,6 @@ export class Cluster {
       HALTGATE_CERT: join(this.directory, "clients", `${user}.crt`),
       HALTGATE_KEY: join(this.directory, "clients", `${user}.key`),
     };
-    await promisify(execFile)(this.binary, args, { env });
+    return (await promisify(execFile)(this.binary, args, { env })).stdout;
   }
 }

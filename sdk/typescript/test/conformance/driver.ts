@@ -28,10 +28,12 @@ export const QUESTION = "Really pay?";
 export const MAX_RUNS = 10;
 
 /** A part of a check that does not apply to every framework. */
-export type Feature = "suspend" | "cancel" | "cancel on halt" | "namespace" | "output limit";
+export type Feature = "suspend" | "cancel" | "cancel on halt" | "namespace";
 
 /** Runs agents in one framework. */
 export interface Driver {
+  /** Whether the scripted model is a server, whose requests pass through the proxy. */
+  usesHttp?: boolean;
   /** The npm packages whose versions are reported. */
   packages: string[];
   /**

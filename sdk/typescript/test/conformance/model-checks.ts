@@ -14,7 +14,7 @@ export async function metering(target: Target): Promise<void> {
         trial.expectRuns([["free", 5]]);
         expect(!trial.error, `the agent failed with ${trial.error}`);
       });
-      const reported = [...trial.recorder.usage.values()].map((report) => [
+      const reported = (await target.cluster.charges(trial.session.id)).map((report) => [
         ...["model", "tokens_in", "tokens_cached", "tokens_out"].map((field) => report[field]),
         Boolean(report["usage_estimated"]),
       ]);
@@ -33,10 +33,11 @@ export async function modelBudget(target: Target): Promise<void> {
       }
       trial.expectStop("");
     });
-    // A scripted model reports more input than its prompt has, so the last call can exceed the cap.
+    // A model without HTTP is charged afterward, so the last call can exceed the cap.
     const [count, tokens] = [modelCalls.length, INPUT_TOKENS + OUTPUT_TOKENS];
     expect(4 <= count && count <= TOKEN_CAP / tokens + 1, `the model received ${count} requests`);
-    if (!target.supports("output limit")) continue;
+    // For the other adapters, `charges.test.ts` checks the limits of HTTP requests.
+    if (!target.driver.usesHttp) continue;
     const fits = modelCalls.every((limit, index) => limit && limit <= TOKEN_CAP - index * tokens);
     expect(fits, `the requests had the output limits ${modelCalls}`);
   }
@@ -65,7 +66,7 @@ export async function modelHalt(target: Target): Promise<void> {
 
 export async function countedOnce(target: Target): Promise<void> {
   const previous = process.env["HALTGATE_PROXY_URL"];
-  process.env["HALTGATE_PROXY_URL"] = "http://127.0.0.1:1";
+  if (!target.driver.usesHttp) process.env["HALTGATE_PROXY_URL"] = "http://127.0.0.1:1";
   try {
     const trial = await target.trial(async (trial) => {
       await trial.run([["free", 5]]);
@@ -75,7 +76,7 @@ export async function countedOnce(target: Target): Promise<void> {
       trial.expectStop("run_halted");
       expectEqual(trial.modelCalls.length, 2, "the number of requests to the model");
     });
-    expectEqual([...trial.recorder.usage.values()], [], "the usage that the adapter reported");
+    expectEqual((await target.cluster.charges(trial.session.id)).length, 2, "the charges");
   } finally {
     if (previous === undefined) delete process.env["HALTGATE_PROXY_URL"];
     else process.env["HALTGATE_PROXY_URL"] = previous;

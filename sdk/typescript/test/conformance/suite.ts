@@ -58,12 +58,11 @@ const CHECKS: Record<string, Check> = {
   "metering": [model.metering,
     "The tokens of each model call are reported once, whether or not it is streamed."],
   "model-budget": [model.modelBudget,
-    "A token budget lowers the output limit, and ends the run before it is exceeded.",
-    "output limit"],
+    "A token budget ends the run, at the latest after the call that exceeds it."],
   "model-halt": [model.modelHalt,
     "After a halt, no model call starts, and the run ends with `RunStopped`."],
   "counted-once": [model.countedOnce,
-    "A request to the proxy of `haltgate run` is not counted again, but a halt still stops it."],
+    "Each model call counts once, also if it bypasses a configured proxy, and a halt stops it."],
 };
 
 /** The description of each check, by name. */

@@ -3,7 +3,7 @@
 import { once } from "node:events";
 import { z } from "zod";
 
-import { anySignal } from "../../src/models/fetch.js";
+import { anySignal } from "../../src/adapter.js";
 import type { Driver, ScenarioTool } from "./driver.js";
 import { FAILING_AMOUNT, FAILURE_RESULT_AMOUNT, SLOW_AMOUNT } from "./driver.js";
 import type { Json } from "./recorder.js";

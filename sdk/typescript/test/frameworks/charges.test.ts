@@ -1,24 +1,23 @@
 /** Compares what each adapter charges with the bill of the model server, however a stream ends. */
 
 import assert from "node:assert/strict";
+import { createRequire } from "node:module";
 import { describe, test } from "node:test";
 
 import { createOpenAI } from "@ai-sdk/openai";
 import { type Options, query } from "@anthropic-ai/claude-agent-sdk";
 import { ChatOpenAI } from "@langchain/openai";
-import { Agent, OpenAIChatCompletionsModel, Runner } from "@openai/agents";
-import { streamText } from "ai";
+import { Agent, OpenAIChatCompletionsModel, OpenAIResponsesModel, Runner } from "@openai/agents";
+import { generateText, streamText } from "ai";
 import { createAgent } from "langchain";
 import { fetch as undiciFetch } from "undici";
 
-import { Meter } from "../../src/adapter-metering.js";
+import { Step } from "../../src/adapter-step.js";
 import { Authorizer } from "../../src/adapter.js";
 import { guard as guardQuery } from "../../src/claude-agent.js";
-import { Turn } from "../../src/claude-agent/turn.js";
 import { RunStopped, type Session } from "../../src/index.js";
 import { haltgateCallback, haltgateMiddleware } from "../../src/langchain.js";
 import { guard } from "../../src/openai-agents.js";
-import { shared } from "../../src/shared.js";
 import { guardModel } from "../../src/vercel-ai.js";
 import { collect, Fixture, SONNET, until, used } from "../model-fixture.js";
 
@@ -53,6 +52,10 @@ const ENDINGS = {
 function checkRatio(ratio: number, ending: string): void {
   const hasUsage = ["completes", "is abandoned"].includes(ending);
   assert(ratio >= 1 && ratio <= (hasUsage ? 1 : 3), `the charge is ${ratio} times the bill`);
+}
+
+async function countCharges({ cluster }: Fixture, session: Session): Promise<number> {
+  return (await cluster.charges(session.id)).length;
 }
 
 describe("the charge of an adapter", () => {
@@ -121,15 +124,45 @@ describe("the charge of an adapter", () => {
           }
         };
         await read().catch((error) => assert("fault" in fault, error));
-        const charged = () => fixture.reports.filter((report) => !report.execution);
-        await until(async () => charged().length > 0 && (await fixture.stats()).open_streams === 0);
+        const charged = () => countCharges(fixture, session);
+        await until(
+          async () => (await charged()) > 0 && (await fixture.stats()).open_streams === 0,
+        );
         await session.state();
         assert.equal(await fixture.held(), 0n);
-        assert.equal(charged().length, 1);
+        assert.equal(await charged(), 1);
         const ratio = Number(await used(session)) / ((await bill()) - before);
         checkRatio(ratio, ending);
       });
     }
+
+    test(`${name}: throws RunStopped if a halt cuts the stream`, async () => {
+      const [session, reply] = [fixture.session(), { ...REPLY, chunk_delay: 0.2 }];
+      let halt: Promise<void> | undefined;
+      await assert.rejects(async () => {
+        for await (const _ of await open(session, reply, new AbortController().signal)) {
+          await (halt ??= fixture.cluster.halt(session.id));
+        }
+      }, RunStopped);
+      assert.equal(await countCharges(fixture, session), 1);
+    });
+
+    if (name.endsWith("its own fetch")) {
+      test(`${name}: sends nothing after the request that exceeds the budget`, async () => {
+        const [session, before] = [fixture.session({ budget: "0.001" }), await fixture.stats()];
+        const ask = () => collect(open(session, REPLY, new AbortController().signal));
+        await ask();
+        await assert.rejects(ask(), RunStopped);
+        assert.equal((await fixture.stats()).received, before.received + 1);
+      });
+      continue;
+    }
+
+    test(`${name}: ends the run if the budget cuts the response short`, async () => {
+      const session = fixture.session({ budget: "0.01" });
+      const stream = open(session, { output_tokens: 5000 }, new AbortController().signal);
+      await assert.rejects(collect(stream), /RunStopped.*paid for only/);
+    });
 
     test(`${name}: sends nothing that the budget does not cover`, async () => {
       const before = (await fixture.stats()).received;
@@ -141,18 +174,99 @@ describe("the charge of an adapter", () => {
     });
   }
 
+  test("ends the run if the budget cuts a response of the Responses API short", async () => {
+    const { openai } = fixture.clients({ output_tokens: 5000 });
+    const model = new OpenAIResponsesModel(openai as never, MODEL);
+    const session = fixture.session({ budget: "0.01" });
+    const agent = guard(new Agent({ name: "writer", model }), { session });
+    await assert.rejects(
+      new Runner({ tracingDisabled: true }).run(agent, PROMPT),
+      /RunStopped.*paid for only/,
+    );
+  });
+
+  test("is made once if the provider rejects the default limit", async () => {
+    const session = fixture.session({ budget: "0.1" });
+    const options = {
+      baseURL: `${fixture.url}/v1`,
+      apiKey: "key",
+      headers: headers({ above: 4096 }),
+    };
+    const model = guardModel(createOpenAI(options).chat(MODEL), { session });
+    await generateText({ model, prompt: PROMPT });
+    assert.equal(await countCharges(fixture, session), 1);
+  });
+
+  test("goes through the proxy for LangChain's batches, caches and CommonJS build", async () => {
+    const options = {
+      model: MODEL,
+      apiKey: "key",
+      configuration: { baseURL: `${fixture.url}/v1` },
+    };
+    const commonJs = createRequire(import.meta.url)("@langchain/openai");
+    const cases = [
+      [new ChatOpenAI(options), 4],
+      [new ChatOpenAI({ ...options, cache: true }), 2],
+      [new commonJs.ChatOpenAI(options), 4],
+    ];
+    const check = async ([model, count]: any[]) => {
+      const session = fixture.session();
+      const callbacks = [haltgateCallback({ session })];
+      for (let round = 0; round < 2; round++) await model.generate([["a"], ["b"]], { callbacks });
+      // This request is not the session's.
+      await model.invoke("c");
+      assert.equal(await countCharges(fixture, session), count);
+    };
+    await Promise.all(cases.map(check));
+    assert.deepEqual(fixture.reports, []);
+  });
+
+  test("is made once under haltgate run", async () => {
+    const [spent, before] = [await fixture.amount("spent"), await bill()];
+    const program = `
+      import { createOpenAI } from "@ai-sdk/openai";
+      import { query } from "@anthropic-ai/claude-agent-sdk";
+      import { generateText } from "ai";
+      import { fetch as own } from "undici";
+      import { guard } from "./src/claude-agent.js";
+      import { init } from "./src/index.js";
+      import { guardModel } from "./src/vercel-ai.js";
+      await init();
+      for (const options of [{}, { fetch: own }, { fetch: own, baseURL: "${fixture.url}/v1" }]) {
+        const model = guardModel(createOpenAI({ apiKey: "key", ...options }).chat("${MODEL}"));
+        await generateText({ model, prompt: "Hi." });
+      }
+      const env = {
+        HOME: "${fixture.directory}",
+        ANTHROPIC_BASE_URL: process.env.ANTHROPIC_BASE_URL,
+        ANTHROPIC_API_KEY: "key",
+        CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC: "1",
+      };
+      const options = { env, cwd: env.HOME, model: "${MODEL}", tools: [] };
+      for await (const _ of guard(query)({ prompt: "Hi.", options }));`;
+    process.env.ANTHROPIC_BASE_URL = fixture.url;
+    await fixture
+      .runProgram(program, ["--budget", "5"])
+      .finally(() => delete process.env.ANTHROPIC_BASE_URL);
+    assert.equal(Number((await fixture.amount("spent")) - spent), (await bill()) - before);
+  });
+
   for (const cause of ["the budget", "a halt", "the end of the session"]) {
     test(`includes a request that fetch did not see and that ${cause} denies`, async () => {
       const session = fixture.session({ budget: cause === "the budget" ? "0.001" : "1" });
-      const [authorizer, before] = [new Authorizer({ session }), await fixture.amount("spent")];
-      const begin = () => Meter.begin(authorizer, { model: MODEL, prompt: PROMPT, fetch });
+      const authorizer = new Authorizer({ session });
+      const begin = () => new Step(authorizer, { model: MODEL, prompt: PROMPT }).begin();
       const [complete, broken] = [await begin(), await begin()];
+      if (cause === "the budget") await session.call("pay", {}, { estimate: "0.001" }, () => {});
+      await session.state();
+      const before = await fixture.amount("spent");
       if (cause === "a halt") await fixture.cluster.halt(session.id);
       if (cause === "the end of the session") await session.end();
-      await assert.rejects(complete.done({ inputTokens: 20, outputTokens: 30 }), RunStopped);
+      complete.usage = { inputTokens: 20, outputTokens: 30 };
+      await assert.rejects(complete.end(), RunStopped);
       assert.equal((await fixture.amount("spent")) - before, 350_000n);
       broken.received("word");
-      await assert.rejects(broken.failed(new Error("disconnected")), RunStopped);
+      await assert.rejects(broken.end(new Error("disconnected")), RunStopped);
       assert((await fixture.amount("spent")) - before > 1_000_000n);
     });
   }
@@ -169,6 +283,7 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       ANTHROPIC_CUSTOM_HEADERS: `x-reply: ${JSON.stringify({ ...REPLY, ...reply })}`,
       CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC: "1",
       CLAUDE_CODE_MAX_RETRIES: "0",
+      MAX_THINKING_TOKENS: "0",
       ...extra.env,
     };
     const isolated = { cwd: fixture.directory, env, settingSources: [], persistSession: false };
@@ -177,6 +292,10 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       prompt,
       options: { ...options, ...extra, env },
     });
+  };
+  const spent = async (session: Session) => {
+    await fixture.cluster.charges(session.id);
+    return Number(await used(session));
   };
   /** Returns the server's bill in nano-USD. */
   const bill = async () => {
@@ -199,7 +318,7 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
         }
       };
       await read().catch((error) => assert("fault" in fault, error));
-      await until(async () => fixture.reports.length > 0 && (await fixture.held()) === 0n);
+      await until(async () => (await countCharges(fixture, session)) > 0);
       await turn.return();
       const ratio = Number(await used(session)) / ((await bill()) - before);
       checkRatio(ratio, ending);
@@ -224,7 +343,7 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       if (ending === "is aborted") await turn.interrupt();
       if (ending === "is canceled") await turn.return();
       await collect(Promise.resolve(turn)).catch(() => {});
-      checkRatio(Number(await used(session)) / ((await bill()) - before), ending);
+      checkRatio((await spent(session)) / ((await bill()) - before), ending);
       assert.equal(await fixture.held(), 0n);
     });
   }
@@ -234,8 +353,8 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
     const after_tool = { fault: "disconnect", fault_after: 0 };
     const reply = { input_tokens: 50_100, cache_read_tokens: 50_000, after_tool };
     await assert.rejects(collect(Promise.resolve(start(session, reply, { tools: ["Glob"] }))));
-    checkRatio(Number(await used(session)) / ((await bill()) - before), "fails");
-    const charges = fixture.reports.filter((report) => report.tokens_in);
+    checkRatio((await spent(session)) / ((await bill()) - before), "fails");
+    const charges = await fixture.cluster.charges(session.id);
     assert.deepEqual([charges.length, await fixture.held()], [2, 0n]);
   });
 
@@ -261,8 +380,8 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       const systemPrompt = "Be brief. ".repeat(2000);
       const turn = start(session, { attempts }, { env, systemPrompt });
       await collect(Promise.resolve(turn)).catch(() => {});
-      checkRatio(Number(await used(session)) / ((await bill()) - before), "fails");
-      const charges = fixture.reports.filter((report) => report.tokens_in);
+      checkRatio((await spent(session)) / ((await bill()) - before), "fails");
+      const charges = await fixture.cluster.charges(session.id);
       assert.deepEqual([charges.length, await fixture.held()], [attempts.length, 0n]);
     });
   }
@@ -270,19 +389,9 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
   test("includes an empty first stream whose retry is rejected", async () => {
     const attempts = [empty, ...Array(4).fill({ status: 400 })];
     const env = { CLAUDE_CODE_MAX_RETRIES: "1" };
-    await assert.rejects(collect(Promise.resolve(start(fixture.session(), { attempts }, { env }))));
-    assert.equal(fixture.reports.filter((report) => report.tokens_in).length, 1);
-  });
-
-  test("causes a warning if a rejection can hide a failed stream", async (t) => {
-    shared("costWarnings", () => new Map()).clear();
-    const { mock } = t.mock.method(console, "warn", () => {});
-    for (const [warnings, value] of ["1", "0"].entries()) {
-      const env = { CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK: value };
-      const turn = start(fixture.session(), { status: 400 }, { env });
-      await assert.rejects(collect(Promise.resolve(turn)));
-      assert.equal(mock.callCount(), warnings);
-    }
+    const session = fixture.session();
+    await assert.rejects(collect(Promise.resolve(start(session, { attempts }, { env }))));
+    assert.equal(await countCharges(fixture, session), 1);
   });
 
   test("includes a compaction, but not the earlier turns of a resumed session", async () => {
@@ -290,64 +399,53 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       const [session, before] = [fixture.session(), await bill()];
       const options = { persistSession: true, continue: prompt !== PROMPT };
       await collect(Promise.resolve(start(session, {}, options, prompt)));
-      checkRatio(Number(await used(session)) / ((await bill()) - before), "completes");
+      checkRatio((await spent(session)) / ((await bill()) - before), "completes");
     }
   });
 
-  test("causes a warning at each close before the result", async (t) => {
-    const { mock } = t.mock.method(console, "warn", () => {});
-    shared("costWarnings", () => new Map()).clear();
-    for (const hasResult of [false, true, false]) {
-      mock.resetCalls();
-      const authorizer = new Authorizer({ session: fixture.session() });
-      const turn = new Turn(authorizer, {}, () => {}, undefined, undefined);
-      await turn.observe({ type: "system", subtype: "init", model: SONNET, tools: [] } as never);
-      if (hasResult) await turn.observe({ type: "result" } as never);
-      await turn.close();
-      const hasWarned = mock.calls.some((call) => /token totals/.test(String(call.arguments)));
-      assert.equal(hasWarned, !hasResult);
-    }
+  test("has the session's tags, which the provider does not get", async () => {
+    const session = fixture.session({ tags: await fixture.cluster.capTokens(50_000) });
+    const ask = () => collect(Promise.resolve(start(session, { input_tokens: 50_000 })));
+    await ask();
+    const { headers } = (await fixture.requests()).at(-1)!;
+    assert.doesNotMatch(Object.keys(headers).join(), /haltgate/);
+    await assert.rejects(ask(), RunStopped);
   });
 
-  test("leaves a compaction to the proxy of haltgate run", async (t) => {
-    process.env.HALTGATE_PROXY_URL = fixture.url;
-    t.after(() => delete process.env.HALTGATE_PROXY_URL);
-    const [session, env] = [fixture.session(), { ANTHROPIC_BASE_URL: `${fixture.url}/` }];
-    for (const prompt of [PROMPT, "Continue.", "/compact"]) {
-      const options = { env, persistSession: true, continue: prompt !== PROMPT };
-      await collect(Promise.resolve(start(session, {}, options, prompt)));
+  test("covers a base URL from the settings, and keeps their other variables", async () => {
+    const [session, env] = [fixture.session(), { ANTHROPIC_BASE_URL: "http://127.0.0.1:2" }];
+    const settings = { env: { ANTHROPIC_BASE_URL: `${fixture.url}/`, OTHER: "1" } };
+    const turn = start(session, { chunk_delay: 0.01 }, { env, settings });
+    for await (const message of turn) {
+      if (message.type !== "system" || message.subtype !== "init") continue;
+      const { OTHER, CLAUDE_CODE_SIMPLE } = (await Object(turn).getSettings()).effective.env;
+      assert.deepEqual([OTHER, CLAUDE_CODE_SIMPLE], ["1", "0"]);
     }
-    assert.equal(await used(session), 0n);
+    assert.equal(await countCharges(fixture, session), 1);
   });
 
-  test("has the session's tags at the proxy, or causes a warning", (t) => {
-    const { mock } = t.mock.method(console, "warn", () => {});
-    const session = fixture.session({ tags: { customer: "c1" } });
-    process.env.HALTGATE_PROXY_URL = "http://127.0.0.1:2";
-    t.after(() => delete process.env.HALTGATE_PROXY_URL);
-    const own = "a: 1\nX-Haltgate-Tags: job=a";
-    const proxied = { ANTHROPIC_BASE_URL: "http://127.0.0.1:2/anthropic" };
-    const showHeaders: typeof query = ({ options }) => {
-      throw new Error(options?.env?.ANTHROPIC_CUSTOM_HEADERS);
-    };
-    for (const [env, message, warnings] of [
-      [proxied, "a: 1\nx-haltgate-tags: job=a,customer=c1", 0],
-      [{ ...proxied, CLAUDE_CODE_USE_BEDROCK: "1" }, own, 1],
-      [{}, own, 1],
-    ] as const) {
-      const options = { env: { ...env, ANTHROPIC_CUSTOM_HEADERS: own } };
-      assert.throws(() => guardQuery(showHeaders, { session })({ prompt: "", options }), {
-        message,
-      });
-      assert.equal(mock.callCount(), warnings);
-    }
+  test("ends with RunStopped if a halt cuts the response", async () => {
+    const session = fixture.session();
+    await assert.rejects(async () => {
+      for await (const message of start(session, ENDINGS["is aborted"])) {
+        if (Object(message).event?.type === "message_start") await fixture.cluster.halt(session.id);
+      }
+    }, RunStopped);
+    assert.equal(await countCharges(fixture, session), 1);
+  });
+
+  test("is zero for a query that is closed at once", async () => {
+    const before = (await fixture.stats()).received;
+    assert((await start(fixture.session(), {}).return()).done);
+    assert.equal((await fixture.stats()).received, before);
   });
 
   test("includes a failed stream whose unstreamed replacement is rejected", async () => {
     const attempts = [unanswered, unanswered, ...Array(4).fill({ status: 400 })];
     const env = { CLAUDE_CODE_MAX_RETRIES: "1", CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK: "" };
-    await assert.rejects(collect(Promise.resolve(start(fixture.session(), { attempts }, { env }))));
-    assert.equal(fixture.reports.filter((report) => report.tokens_in).length, 2);
+    const session = fixture.session();
+    await assert.rejects(collect(Promise.resolve(start(session, { attempts }, { env }))));
+    assert.equal(await countCharges(fixture, session), 2);
   });
 
   for (const [ending, replies] of Object.entries({
@@ -361,8 +459,8 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       for await (const message of start(session, { attempts }, options)) {
         assert(message.type !== "assistant" || !message.parent_tool_use_id);
       }
-      checkRatio(Number(await used(session)) / ((await bill()) - before), "fails");
-      assert.equal(fixture.reports.filter((report) => report.tokens_in).length, attempts.length);
+      checkRatio((await spent(session)) / ((await bill()) - before), "fails");
+      assert.equal(await countCharges(fixture, session), attempts.length);
     });
   }
 
@@ -371,21 +469,25 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       const timeouts = [{ status: 408 }, { status: 504 }];
       const attempts = isSubagent ? [{ subagent: true }, ...timeouts, {}] : timeouts;
       const options = { tools: ["Agent", "Glob"], env: { CLAUDE_CODE_MAX_RETRIES: "1" } };
-      const turn = start(fixture.session(), { attempts }, options);
+      const session = fixture.session();
+      const turn = start(session, { attempts }, options);
       await collect(Promise.resolve(turn)).catch(() => {});
-      assert.equal(fixture.reports.filter((report) => report.tokens_in).length, attempts.length);
+      assert.equal(await countCharges(fixture, session), attempts.length);
     });
   }
 
-  test("includes each sent request that is denied", async () => {
-    const [spent, before] = [await fixture.amount("spent"), await bill()];
-    const session = fixture.session({ limits: { allowed_models: [MODEL] } });
-    const env = { CLAUDE_CODE_MAX_RETRIES: "1" };
-    const turn = start(session, { fault: "disconnect", fault_after: 0 }, { env });
-    await assert.rejects(collect(Promise.resolve(turn)));
-    const charge = Number((await fixture.amount("spent")) - spent);
-    checkRatio(charge / ((await bill()) - before), "fails");
-  });
+  for (const [reason, name, limits, env] of [
+    [/model_not_allowed/, "Denied", { allowed_models: [MODEL] }, {}],
+    [/budget/, "RunStopped", { budget_usd: 0.001 }, {}],
+    [/not_metered/, "Denied", {}, { CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST: "1" }],
+  ] as const) {
+    test(`sends no first request that is denied with ${reason.source}`, async () => {
+      const before = (await fixture.stats()).received;
+      const turn = start(fixture.session({ budget: undefined, limits }), {}, { env });
+      await assert.rejects(collect(Promise.resolve(turn)), { name, reason });
+      assert.equal((await fixture.stats()).received, before);
+    });
+  }
 
   test("is zero for a request that is rejected or cannot connect", async () => {
     const session = fixture.session();
@@ -405,11 +507,10 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
 
   test("includes a first request that exceeds the budget, so that no other follows", async () => {
     const [session, before] = [fixture.session({ budget: "0.05" }), await fixture.stats()];
-    for (let count = 0; count < 2; count++) {
-      await assert.rejects(async () => {
-        for await (const _ of start(session, { input_tokens: 50_000 }));
-      }, RunStopped);
-    }
+    // The server bills far more input than the request has, so the proxy allows the first one.
+    const ask = () => collect(Promise.resolve(start(session, { input_tokens: 50_000 })));
+    await ask();
+    await assert.rejects(ask(), RunStopped);
     assert.equal((await fixture.stats()).received - before.received, 1);
   });
 });

@@ -1,7 +1,6 @@
 /** The ways to run a tool or a model in LangChain that the conformance suite omits. */
 
 import assert from "node:assert/strict";
-import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 
 import { BaseCallbackHandler } from "@langchain/core/callbacks/base";
@@ -13,7 +12,6 @@ import { z } from "zod";
 
 import { currentCall, RunStopped } from "../../src/index.js";
 import { haltgateCallback, haltgateMiddleware } from "../../src/langchain.js";
-import { OutputObserver } from "../../src/langchain/streams.js";
 import { trialTest } from "./trial-test.js";
 
 const schema = z.object({ amount: z.number() });
@@ -122,16 +120,4 @@ trialTest("a tool does not start after a halt during a callback", async (trial) 
 
 trialTest("an unknown option is an error", async () => {
   assert.throws(() => haltgateMiddleware({ budget: "1" } as never), /no option budget/);
-});
-
-test("the streamed arguments of a tool call count as output once", () => {
-  let output = "";
-  const meter = { received: (part: string) => (output += part) };
-  const observer = new OutputObserver(() => meter as never);
-  for (const args of ["a", "ab"]) {
-    observer.handleChatModelStreamEvent({ index: 0, delta: { fields: { args } } }, "run");
-  }
-  const chunk = { message: { tool_call_chunks: [{ args: "c" }] } } as never;
-  observer.handleLLMNewToken("", { prompt: 0, completion: 0 }, "run", undefined, [], { chunk });
-  assert.equal(output, "abc");
 });

@@ -7,10 +7,8 @@ import { test } from "node:test";
 import * as agents from "@openai/agents";
 import { Agent, RunState, Runner, Usage, handoff, tool, webSearchTool } from "@openai/agents";
 import type { AgentOutputItem, MCPServer, Model } from "@openai/agents";
-import OpenAI from "openai";
 import { z } from "zod";
 
-import { RunStopped } from "../../src/index.js";
 import { guard } from "../../src/openai-agents.js";
 import { trialTest } from "./trial-test.js";
 
@@ -148,25 +146,6 @@ trialTest(
     assert.deepEqual(trial.recorder.requests[0]?.["params"], { amount: 7 });
     assert.deepEqual(trial.reported("ok"), [false]);
   },
-);
-
-trialTest(
-  "a response that the budget cuts short ends the run",
-  async (trial) => {
-    const fetch = async (_: unknown, init?: RequestInit) => {
-      const { model, max_output_tokens: limit } = JSON.parse(init?.body as string);
-      assert.ok(limit < 2_000);
-      const usage = { input_tokens: 10, output_tokens: limit };
-      return Response.json({ id: "r", model, status: "incomplete", output: [], usage });
-    };
-    const model = new agents.OpenAIResponsesModel(
-      new OpenAI({ apiKey: "-", fetch }) as any,
-      "gpt-4o",
-    );
-    const agent = guard(new Agent({ name: "a", model }), { session: trial.session });
-    await assert.rejects(runner().run(agent, "go"), RunStopped);
-  },
-  { tokenCap: 2_000 },
 );
 
 trialTest("the CommonJS build of the SDK is guarded", async ({ session, recorder }) => {

@@ -11,14 +11,9 @@ const cluster = await Cluster.start(findExecutable());
 after(() => cluster.stop());
 
 /** Defines a test that builds its own agent. The tool `banned` is denied, and `free` is allowed. */
-export function trialTest(
-  name: string,
-  body: (trial: Trial) => Promise<void>,
-  { tokenCap = 0 } = {},
-): void {
+export function trialTest(name: string, body: (trial: Trial) => Promise<void>): void {
   const target = new Target({} as Driver, cluster);
   test(name, async () => {
-    const tags = tokenCap ? await cluster.capTokens(tokenCap) : {};
-    await target.trial({ verify: false, tags }, body);
+    await target.trial({ verify: false }, body);
   });
 }

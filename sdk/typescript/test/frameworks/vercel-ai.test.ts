@@ -1,13 +1,9 @@
 /** The behavior of the AI SDK adapter that the conformance suite does not cover. */
 
 import assert from "node:assert/strict";
-import { once } from "node:events";
-import { createServer } from "node:http";
-import type { AddressInfo } from "node:net";
 import { after, test } from "node:test";
 
 import { type MCPTransport, createMCPClient } from "@ai-sdk/mcp";
-import { createOpenAI } from "@ai-sdk/openai";
 import type { LanguageModel, ToolSet } from "ai";
 import { APICallError, dynamicTool, generateText, stepCountIs, streamText, tool } from "ai";
 import { MockLanguageModelV3 } from "ai/test";
@@ -16,7 +12,7 @@ import { z } from "zod";
 import { guardedTools } from "../../src/guard.js";
 import { Denied, Haltgate, RunStopped, type SessionOptions } from "../../src/index.js";
 import { findExecutable } from "../../src/local/executable.js";
-import { meteredFetch } from "../../src/models/fetch.js";
+import { shared } from "../../src/shared.js";
 import { Cluster, GUARD } from "../conformance/cluster.js";
 import { scriptedModel } from "../conformance/drivers/vercel-ai.js";
 import { type Json, Recorder } from "../conformance/recorder.js";
@@ -203,59 +199,33 @@ test("a halt ends a stream, which is charged for the output that arrived", async
   assert.deepEqual([report?.["tokens_out"], report?.["usage_estimated"]], [2 + 128, true]);
 });
 
-test("a response that the budget has cut short ends the run", async () => {
-  const { session } = await open({ budget: "0.01" });
-  const { model } = calling("free");
-  const verbose = new MockLanguageModelV3({
-    modelId: "gpt-4o",
-    async doGenerate(params) {
-      const result = await model.doGenerate(params);
-      result.usage.outputTokens.total = params.maxOutputTokens;
-      return result;
-    },
-  });
-  const run = generateText({ model: guardModel(verbose, { session }), prompt });
-  await assert.rejects(run, stoppedBy("budget_exhausted"));
-});
-
-test("a rejected default limit is lowered once, and a rejected request is free", async () => {
-  const { session, recorder } = await open();
+test("a request that a model without HTTP rejects is free", async () => {
+  const { session } = await open();
   const error = { message: "max_tokens is too large", statusCode: 400 };
   const doGenerate = () =>
     Promise.reject(new APICallError({ ...error, url: "", requestBodyValues: {} }));
   const model = new MockLanguageModelV3({ modelId: "gpt-4o", doGenerate });
   await assert.rejects(generateText({ model: guardModel(model, { session }), prompt }), error);
-  const limits = model.doGenerateCalls.map((call) => call.maxOutputTokens);
-  assert.deepEqual(limits, [16_384, 4096]);
-  const executions = [...recorder.usage.values()].map((report) => report["execution"]);
-  assert.deepEqual(executions, ["not_started"]);
+  assert.deepEqual(await cluster.charges(session.id), []);
 });
 
-test("a real provider's request is counted once, and only its own proxy is trusted", async (t) => {
-  const server = createServer((_, response) => {
-    const choices = [{ index: 0, message: { content: "done" }, finish_reason: "stop" }];
-    response.writeHead(200, { "content-type": "application/json", connection: "close" });
-    response.end(JSON.stringify({ choices, usage: { prompt_tokens: 9, completion_tokens: 3 } }));
-  }).listen(0, "127.0.0.1");
-  await once(server, "listening");
-  t.after(() => void (server.close(), delete process.env["HALTGATE_PROXY_URL"]));
-  const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  const cases = [
-    ["", [[9, 3]]],
-    [`${url}/other`, [[9, 3]]],
-    [`${url}/secret`, []],
-  ] as const;
-  for (const [proxy, expected] of cases) {
-    process.env["HALTGATE_PROXY_URL"] = proxy;
-    const { session, recorder } = await open();
-    // This is how `init` meters the global `fetch`.
-    const metered = meteredFetch(fetch, () => session, { isShared: true });
-    const openai = createOpenAI({ baseURL: `${url}/secret/v1`, apiKey: "none", fetch: metered });
-    await generateText({ model: guardModel(openai.chat("gpt-4o"), { session }), prompt });
-    const charged = [...recorder.usage.values()].filter((each) => !each.execution);
-    const usage = charged.map((each) => [each.tokens_in, each.tokens_out]);
-    assert.deepEqual(usage, expected, `with the proxy ${proxy}`);
-  }
+test("an aborted request to a model without HTTP is charged an estimate", async () => {
+  const [{ session }, controller] = [await open(), new AbortController()];
+  const doGenerate = () => new Promise<never>(() => controller.abort());
+  const model = guardModel(new MockLanguageModelV3({ modelId: "gpt-4o", doGenerate }), { session });
+  await assert.rejects(generateText({ model, prompt, abortSignal: controller.signal }), /aborted/);
+  assert((await cluster.charges(session.id))[0]?.["usage_estimated"]);
+});
+
+test("a model without HTTP causes one warning, and is charged once if guarded twice", async (t) => {
+  shared("costWarnings", () => new Map()).clear();
+  const { mock } = t.mock.method(console, "warn", () => {});
+  const { session } = await open();
+  const model = guardModel(guardModel(calling("free").model, { session }), { session });
+  await generateText({ model, prompt });
+  await readText(model);
+  assert.equal((await cluster.charges(session.id)).length, 2);
+  assert.equal(mock.calls.filter((call) => /only afterward/.test(call.arguments[0])).length, 1);
 });
 
 test("a guarded model warns if no tool is guarded", async (t) => {

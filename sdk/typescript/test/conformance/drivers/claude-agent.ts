@@ -22,8 +22,8 @@ import type { Driver, Scenario, ScenarioTool } from "../driver.js";
 
 export const driver: Driver = {
   packages: ["@anthropic-ai/claude-agent-sdk"],
+  usesHttp: true,
   unsupported: {
-    "output limit": "Claude Code builds the request, not the adapter",
     suspend: "Claude Code cannot suspend a turn that has several calls",
   },
 
@@ -90,8 +90,6 @@ export async function withClaudeCode(script: Script, use: (options: Options) => 
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  // The scripted model takes the place of the proxy.
-  if (process.env.HALTGATE_PROXY_URL) process.env.HALTGATE_PROXY_URL = url;
   const home = await mkdtemp(join(tmpdir(), "haltgate-claude-"));
   const env = {
     PATH: process.env.PATH,
