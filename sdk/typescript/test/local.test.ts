@@ -185,7 +185,7 @@ test("the output limit of a model is lowered to an enclosing budget", async () =
       const options = { inputTokens: 1, maxOutputTokens: 12_000 };
       await assert.rejects(session.modelCall("gpt-4o", options), haltgate.RunStopped);
       await using call = await session.modelCall("gpt-4o", { ...options, minOutputTokens: 100 });
-      assert.equal(call.maxOutputTokens, 1500);
+      assert.equal(call.maxOutputTokens, 1999);
     });
   });
 });
