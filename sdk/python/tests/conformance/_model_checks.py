@@ -44,10 +44,11 @@ def check_model_budget(target: Target) -> None:
                     break
             trial.expect_stop("")
         calls, tokens = trial.model_calls, INPUT_TOKENS + OUTPUT_TOKENS
-        # A model without HTTP is charged afterward, so the last call can exceed the cap.
-        require(
-            4 <= len(calls) <= TOKEN_CAP // tokens + 1, f"the model received {len(calls)} requests"
-        )
+        # The proxy reserves about 3,000 tokens for Claude Code's prompt and least thinking. A model
+        # without HTTP is charged afterward, so its last call can exceed the cap.
+        affordable = TOKEN_CAP // tokens
+        fewest, most = (3, affordable) if _uses_http(target) else (4, affordable + 1)
+        require(fewest <= len(calls) <= most, f"the model received {len(calls)} requests")
         # For the other adapters, `test_provider_clients.py` checks the limits of HTTP requests.
         if _uses_http(target):
             fits = all(limit and limit <= TOKEN_CAP - n * tokens for n, limit in enumerate(calls))

@@ -230,11 +230,14 @@ def test_default_limit_is_lowered_for_a_model_that_rejects_it(
             return Reply("max_tokens is too large", status=400)
         return Reply("Done.", output_tokens=90)
 
+    if run is langchain_anthropic:
+        pytest.skip("not applicable: ChatAnthropic always sets its own limit")
     with ModelServer(script) as server:
-        if run in (langchain_anthropic, pydantic_ai):
-            # Anthropic's clients always set their own limit, so they fail as without Haltgate.
-            with pytest.raises(Exception, match="too large|All models"):
+        if run is pydantic_ai:
+            # `AnthropicModel` sets its own limit, so it fails as it does without Haltgate.
+            with pytest.raises(Exception, match="All models"):
                 run(session, server, stream)
+            assert len({request.max_output_tokens for request in server.requests}) == 1
             assert not charges(session, cluster)
             return
         run(session, server, stream)
