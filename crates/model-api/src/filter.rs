@@ -125,6 +125,11 @@ impl ResponseFilter {
         self.progress.stage == Stage::Generating
     }
 
+    /// Returns whether [`Self::finish`] has found that the final event is missing.
+    pub fn is_truncated(&self) -> bool {
+        matches!(self.outcome, Some(Err(InvalidResponse::Truncated)))
+    }
+
     /// Ends the input and returns the tool calls that need a verdict. Fails if the response is
     /// truncated.
     ///

@@ -210,6 +210,17 @@ impl<'a> ModelCall<'a> {
         }
         let calls = match relayed {
             Ok(calls) => calls,
+            // Some servers never send a final event. If nothing is held back, the stream ends as theirs did.
+            Err(_)
+                if is_event_stream
+                    && filter.is_truncated()
+                    && self.reply.is_for_sdk
+                    && !self.state.config.check_tool_calls =>
+            {
+                self.settle(&hold, &filter, None).await;
+                self.reply.finish(Bytes::new());
+                return Ok(());
+            }
             Err(failure) => return Err(self.abort(&hold, &filter, failure).await),
         };
         self.conversation.record_response(&filter);
