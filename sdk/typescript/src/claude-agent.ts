@@ -114,13 +114,19 @@ function observed(
       () => {},
       () => {},
     );
-  const redirected = running.initializationResult().then(() => child.beforeRequest());
-  const isReady = redirected.then(() => !child.denial).catch(() => false);
+  const startError = running
+    .initializationResult()
+    .then(() => child.beforeRequest())
+    .then(
+      () => child.denial,
+      (error: unknown) => error,
+    );
 
   /** Delays the first prompt until the process uses the proxy, as a slash command runs no hook. */
   async function* afterRedirect(input: string | Prompts): Prompts {
+    // The SDK can start this generator before `startError` is assigned.
     await setImmediate();
-    if (!(await isReady)) return;
+    if (await startError) return;
     if (typeof input !== "string") return yield* input;
     const content = [{ type: "text" as const, text: input }];
     yield { type: "user", message: { role: "user", content }, parent_tool_use_id: null };
@@ -139,7 +145,7 @@ function observed(
         if (message.type === "result" && child.denial) throw child.denial;
         emit({ message });
       }
-      if (!(await isReady)) throw child.denial ?? (await redirected);
+      if (await startError) throw await startError;
     } finally {
       stopWatching();
       hooks.close();
@@ -176,7 +182,7 @@ function observed(
     streamInput: (input: Prompts) => running.streamInput(afterRedirect(input)),
     async interrupt(...args: []) {
       // An interrupt must not overtake the first prompt.
-      await isReady.then(() => setImmediate());
+      await startError.then(() => setImmediate());
       return running.interrupt(...args);
     },
     close() {

@@ -193,7 +193,7 @@ export async function modes(target: Target): Promise<void> {
     for (const stream of [false, true]) {
       await target.trial(async (trial) => {
         const options = { variant, stream, withoutSession: true };
-        const run = { session: trial.session } as Run;
+        const run = { session: trial.session, runtime: { metersModels: false } } as Run;
         const results = await current.run.run(run, () => trial.run(calls, options));
         trial.expectRuns([["free", 6]], `with variant ${variant} and stream ${stream}`);
         expectText(results, "policy:banned", "paid 6");

@@ -28,6 +28,9 @@ export async function modelBudget(target: Target): Promise<void> {
   for (const stream of [false, true]) {
     const tags = await target.cluster.capTokens(TOKEN_CAP);
     const { modelCalls } = await target.trial({ tags }, async (trial) => {
+      // With all tools, a request would have more input than the scripted model reports.
+      const { offered } = trial.tools;
+      for (const name of offered.keys()) if (name !== "free") offered.delete(name);
       for (let amount = 1; amount <= 5 && !trial.error; amount++) {
         await trial.run([["free", amount]], { stream });
       }

@@ -283,7 +283,6 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       ANTHROPIC_CUSTOM_HEADERS: `x-reply: ${JSON.stringify({ ...REPLY, ...reply })}`,
       CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC: "1",
       CLAUDE_CODE_MAX_RETRIES: "0",
-      MAX_THINKING_TOKENS: "0",
       ...extra.env,
     };
     const isolated = { cwd: fixture.directory, env, settingSources: [], persistSession: false };
@@ -351,8 +350,8 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
   test("follows the bill if a later request fails before its response", async () => {
     const [session, before] = [fixture.session(), await bill()];
     const after_tool = { fault: "disconnect", fault_after: 0 };
-    const reply = { input_tokens: 50_100, cache_read_tokens: 50_000, after_tool };
-    await assert.rejects(collect(Promise.resolve(start(session, reply, { tools: ["Glob"] }))));
+    const options = { tools: ["Glob"], systemPrompt: "Be brief. ".repeat(2000) };
+    await assert.rejects(collect(Promise.resolve(start(session, { after_tool }, options))));
     checkRatio((await spent(session)) / ((await bill()) - before), "fails");
     const charges = await fixture.cluster.charges(session.id);
     assert.deepEqual([charges.length, await fixture.held()], [2, 0n]);

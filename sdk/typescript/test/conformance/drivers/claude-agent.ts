@@ -48,6 +48,8 @@ function scenarioOptions(scenario: Scenario, server: string): Options {
   const { onQuestion, tamperedAmount } = scenario;
   const options: Options = {
     tools: [],
+    // The scripted model does not think, so the proxy need not reserve tokens for that.
+    thinking: { type: "disabled" },
     mcpServers: {
       [server]: createSdkMcpServer({ name: server, tools: scenario.tools.map(mcpTool) }),
     },
