@@ -68,7 +68,8 @@ export class ClaudeProcess {
     if (subtype === "init" || type === "result") this.isBusy = type !== "result";
     const error = String(is_error ? result : status === "failed" && summary);
     const [[text, reason = ""], outage] = [REFUSAL.exec(error) ?? [], OUTAGE.exec(error)];
-    const isStop = error.includes(" 402") && !/^(escalation:|policy)/.test(reason);
+    // The error that cuts a stream has no status.
+    const isStop = / 402|Haltgate stopped/.test(error) && !/^(escalation:|policy)/.test(reason);
     const kind = isStop ? RunStopped : Denied;
     if (text) this.denial ??= new kind(text, { reason, modelMessage: text });
     else if (outage) this.denial ??= unavailable("daemon_unavailable", outage[0]);
