@@ -124,12 +124,12 @@ class Runner(ExitStack):
             return sum(float(row["cost"]) for row in self.node.cli("usage", f"--where=user={name}"))
         if mode == "run" and (session := re.search(r"session show (\w+)", stderr)):
             state = cli(workspace.env, "--context=local", "session", "show", session[1])
-            return float(state["budget_spent_usd"] + state["budget_held_usd"])
-        if (data_dir := workspace.directory / DATA_DIR).exists():
+        elif (data_dir := workspace.directory / DATA_DIR).exists():
             with private_node(data_dir) as admin:
-                balance = cli(admin, "budget", "show", "org/local/budget/total")
-            return float(balance["spent"]) + float(balance["held"])
-        return None
+                (state,) = cli(admin, "session", "list")
+        else:
+            return None
+        return float(state["budget_spent_usd"] + state["budget_held_usd"])
 
     @staticmethod
     def _new_home(stack: ExitStack) -> Path:

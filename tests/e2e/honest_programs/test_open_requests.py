@@ -28,10 +28,10 @@ from signal import SIGINT, SIGKILL, SIGTERM, Signals
 from typing import Any, NamedTuple
 
 import pytest
-from support.cluster import ZERO, DevNode, budget_id
+from support.cluster import ZERO, DevNode
 from support.local_user import REPLY, TIMEOUT
 from support.model_server import ModelServer
-from support.paths import BINARY
+from support.paths import BINARY, ROOT
 from support.proxy_process import issue_key
 
 from e2e.honest_programs.processes import Workspace, cli, private_node, send_signal, stop_local_node
@@ -49,8 +49,15 @@ PROGRAMS = {
     "python": Program(
         [sys.executable, str(Path(__file__).with_name("open_requests.py"))], {SIGINT}
     ),
+    "typescript": Program(["node", str(Path(__file__).with_name("open_requests.mjs"))], set()),
 }
-SETUPS = [("python", "run"), *((name, mode) for name in PROGRAMS for mode in ("local", "cluster"))]
+SETUPS = [
+    *(("python", mode) for mode in ("run", "local", "cluster")),
+    *(
+        pytest.param(("typescript", mode), marks=pytest.mark.suite("honest-programs"))
+        for mode in ("local", "cluster")
+    ),
+]
 SUMMARY = re.compile(r"\b20 (calls|model requests) are still open")
 HOLD_TTL_SECONDS = 8
 
@@ -177,8 +184,10 @@ class Site:
     def final_balance(self) -> tuple[Decimal, Decimal]:
         """Returns the amounts that are spent and held once no process is left."""
         self.workspace.wait_until_empty()
-        balance = self.admin("budget", "show", budget_id(self.scope))
-        return Decimal(balance["spent"]), Decimal(balance["held"])
+        usage, sessions = self.admin("usage", self.scope), self.admin("session", "list", self.scope)
+        assert sessions
+        spent = sum((Decimal(row["cost"]) for row in usage), ZERO)
+        return spent, Decimal(sum(session["budget_held_usd"] for session in sessions))
 
     def set_guard(self, text: str) -> None:
         file = self.workspace.directory / "guard.toml"
@@ -197,9 +206,16 @@ class Site:
             return cli(env, *arguments)
 
 
+@pytest.fixture(scope="module")
+def typescript_package() -> None:
+    subprocess.run([ROOT / "scripts/test/typescript", "build"], check=True)
+
+
 @pytest.fixture(params=SETUPS, ids="-".join)
 def site(request: pytest.FixtureRequest, tmp_path: Path, dev_node: DevNode) -> Iterator[Site]:
     language, mode = request.param
+    if language == "typescript":
+        request.getfixturevalue("typescript_package")
     with Workspace(tmp_path / "work", home=tmp_path) as workspace:
         yield Site(PROGRAMS[language], mode, workspace, dev_node)
     stop_local_node(tmp_path)

@@ -62,8 +62,8 @@ def final_charge() -> float:
     """Returns what the session has spent, plus any hold that is not settled within a minute."""
     session, deadline = import_module("haltgate").current_session(), time.monotonic() + 60
     # The public state does not tell holds from charges.
-    node, total = session._transport.node, "org/local/budget/total"
-    while node.command("budget", "show", total)["held_nanos"] and time.monotonic() < deadline:
+    admin = session._transport.node.command
+    while admin("session", "show", session.id)["budget_held_usd"] and time.monotonic() < deadline:
         time.sleep(0.1)
     return BUDGET - float(session.state().budget_remaining)
 
