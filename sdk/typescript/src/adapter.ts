@@ -433,7 +433,10 @@ function joinPath(...parts: (string | undefined)[]): string {
 }
 
 /** Works like `AbortSignal.any`, whose result Node 20 can garbage collect while it is in use. */
-export function anySignal(signals: (AbortSignal | undefined)[]) {
+export function anySignal(signals: (AbortSignal | undefined)[]): {
+  signal: AbortSignal;
+  release(): void;
+} {
   const controller = new AbortController();
   const abort = () => controller.abort(signals.find((signal) => signal?.aborted)?.reason);
   for (const signal of signals) signal?.addEventListener("abort", abort);
