@@ -1,11 +1,12 @@
 /** The tags, team and user of calls, and the denials of the budgets that select them. */
 
 import assert from "node:assert/strict";
+import { syncBuiltinESMExports } from "node:module";
 import { afterEach, describe, test } from "node:test";
+import timers from "node:timers/promises";
 
-import { Meter } from "../src/adapter-metering.js";
-import { Authorizer } from "../src/adapter.js";
-import { Denied, Haltgate, init, RunStopped } from "../src/index.js";
+import { Haltgate, init, RunStopped } from "../src/index.js";
+import { withStep } from "../src/models/step.js";
 import { Fixture, MESSAGES, SONNET, until } from "./model-fixture.js";
 
 const CHAT = { model: "gpt-4o", messages: MESSAGES };
@@ -74,16 +75,19 @@ describe("attribution", () => {
     const session = fixture.session();
     const ask = () => session.modelCall(SONNET, { inputTokens: 1 });
     // A new minute can begin between two calls.
-    const { name, reason, verdict } = await ask()
+    const { name, reason } = await ask()
       .then(ask)
       .then(ask)
       .catch((error) => error);
     assert.deepEqual([name, reason], ["Denied", "budget_exceeded"]);
-    await limitCalls("9/minute");
-    const denial = new Denied("", { reason, verdict: { ...verdict, retryAfterMs: 1 } });
-    t.mock.method(session, "modelCall", () => Promise.reject(denial), { times: 1 });
-    const meter = await Meter.begin(new Authorizer({ session }), { model: SONNET, prompt: "Hi." });
-    assert(meter.isCounting);
+    // The limit is raised instead of waiting for the next minute.
+    const { mock } = t.mock.method(timers, "setTimeout", () => limitCalls("9/minute"));
+    syncBuiltinESMExports();
+    t.after(() => (mock.restore(), syncBuiltinESMExports()));
+    const { completions } = fixture.clients().openai.chat;
+    for (const _ of [1, 2])
+      await withStep({ session, isOpen: true }, () => completions.create(CHAT));
+    assert(mock.callCount() > 0);
   });
 
   test("only a sidecar names the team and user", async () => {

@@ -8,7 +8,7 @@ import { Fixture } from "./model-fixture.js";
 
 // Each request costs 0.05 USD.
 const PRELUDE = `
-import { Haltgate, init, run } from "${import.meta.resolve("../src/index.ts")}";
+import { init, run } from "${import.meta.resolve("../src/index.ts")}";
 const request = (count) => ({
   method: "POST",
   body: JSON.stringify({ model: "gpt-4o", messages: [{ role: "user", content: "Say " + count }] }),
@@ -16,8 +16,11 @@ const request = (count) => ({
 });
 async function spend() {
   let count = 0;
-  while ((await fetch(process.env.OPENAI_BASE_URL + "/chat/completions", request(count))).ok)
-    count++;
+  try {
+    for (; ; count++) await fetch(process.env.OPENAI_BASE_URL + "/chat/completions", request(count));
+  } catch (error) {
+    if (error.name !== "RunStopped") throw error;
+  }
   return count;
 }`;
 
@@ -34,20 +37,9 @@ describe("inside haltgate run on a cluster", () => {
     assert.equal(await fixture.amount("spent"), toNanos("0.40"));
   });
 
-  test("the budget of init is refused, unless it is only for tools", async () => {
-    const code = `await init({ budgetUsd: "0.10" }).catch((error) => console.log(error.message));
-      await init({ budgetUsd: "0.10", meterModels: false });
-      console.log("started");`;
-    assert.match(await output(code), /^init cannot have its own budget.*\nstarted/);
-  });
-
-  test("a session with its own budget gets a warning", async () => {
-    const code = 'console.warn = console.log; Haltgate.fromEnv().session({ budget: "0.10" });';
-    assert.match(await output(code), /the budget of this session does not apply/);
-  });
-
-  test("a run with its own budget is refused", async () => {
-    const code = 'await init(); console.log(await run({ budgetUsd: "0.10" }, spend));';
-    assert.match(await output(code), /a run cannot have its own budget/);
+  test("the budgets of init and of a run apply", async () => {
+    const code = `await init({ budgetUsd: "0.25" });
+      console.log(await run({ budgetUsd: "0.10" }, spend), await spend());`;
+    assert.equal(await output(code), "2 3\n");
   });
 });

@@ -7,7 +7,6 @@ import { describe, test } from "node:test";
 import { inspect } from "node:util";
 import { Haltgate } from "../src/client.js";
 import { Denied, RunStopped, Unavailable } from "../src/errors.js";
-import { isUnsent } from "../src/models/fetch.js";
 import { FakeNode, type Handler, mustNotRun, reply, verdict } from "./support/fake-node.js";
 
 const withFields =
@@ -371,8 +370,13 @@ test("begin rejects an unknown option", async (t) => {
   await assert.rejects(session.begin("pay", {}, { cost: "1" } as never), /no option cost/);
 });
 
-test("an error with an empty list of causes does not make a model request free", () => {
-  assert.equal(isUnsent(new AggregateError([])), false);
+test("the warning about a whole output limit is repeated without a flood", async (t) => {
+  const { mock } = t.mock.method(console, "warn", () => {});
+  const session = (await FakeNode.start(t)).client().session();
+  const begin = () => session.modelCall("m", { inputTokens: 1 });
+  const calls = await Promise.all(Array.from({ length: 12 }, begin));
+  await Promise.all(calls.map((call) => call.interrupted()));
+  assert.equal(mock.calls.filter((call) => /whole output/.test(call.arguments[0])).length, 10);
 });
 
 test("every call and its successor carry the directories and the proposal", async (t) => {

@@ -16,7 +16,6 @@ import { fetch as undiciFetch } from "undici";
 
 import * as haltgate from "../src/index.js";
 import { guardModel } from "../src/vercel-ai.js";
-import { announced } from "../src/models/owner.js";
 import { until } from "./model-fixture.js";
 
 const PATH = "/v1/chat/completions";
@@ -48,17 +47,17 @@ const CLIENTS = {
 afterEach(() => haltgate.shutdown());
 
 /** Starts a provider whose streams never end, and calls `init` with a budget of 0.60 USD. */
-async function start(t: TestContext, module = "http") {
+async function start(t: TestContext) {
   const seen = { bodies: [] as any[], openStreams: 0, warnings: "" };
   t.mock.method(console, "warn", (message: string) => (seen.warnings += message));
-  const server = (module === "http" ? http.createServer() : http2.createServer()) as http.Server;
+  const server = http.createServer();
   server.on("connection", (socket) => t.after(() => void socket.destroy()));
   server.on("request", async (request, response) => {
     const body: any = await json(request);
     if (request.url === `/moved${PATH}`) return response.writeHead(307, { location: PATH }).end();
     seen.bodies.push(body);
     if (body.waits) await new Promise((resolve) => server.emit("waiting", resolve));
-    if (body.stream) {
+    if (body.stream || body.streamsAnyway) {
       seen.openStreams++;
       response.setHeader("content-type", "text/event-stream");
       return response.on("close", () => seen.openStreams--).write("data: {}\n\n");
@@ -81,19 +80,21 @@ async function remaining(): Promise<number> {
 
 for (const [module, post] of Object.entries(CLIENTS)) {
   test(`${module}: a request is metered or refused, unless it is exempt`, async (t) => {
-    const { origin, url, seen } = await start(t, module);
+    const { origin, url, seen } = await start(t);
     assert.deepEqual(await json(await post(url, CHAT)), ANSWER);
     assert.equal(seen.bodies[0].max_completion_tokens, 16_384);
-    await text(await post(`${origin}/v1/exempt/chat/completions`, CHAT));
+    // This provider has only HTTP/1, so a direct request over HTTP/2 fails there.
+    const exempt = post(`${origin}/v1/exempt/chat/completions`, CHAT).then(text);
+    await (module === "http" ? exempt : assert.rejects(exempt, { code: "ERR_HTTP2_ERROR" }));
     assert.equal(await remaining(), 0.35);
     await assert.rejects(post(`${origin}/v1/batches`, {}), { reason: "not_metered" });
     const unaffordable = haltgate.run({ budgetUsd: "0.001" }, () => post(url, CHAT));
     await assert.rejects(unaffordable, haltgate.RunStopped);
-    assert.deepEqual([seen.bodies.length, seen.warnings], [2, ""]);
+    assert.deepEqual([seen.bodies.length, seen.warnings], [module === "http" ? 2 : 1, ""]);
   });
 
   test(`${module}: a stream is closed if it is destroyed or its run ends`, async (t) => {
-    const { url, seen } = await start(t, module);
+    const { url, seen } = await start(t);
     const open = () => post(url, { ...CHAT, stream: true });
     (await open()).destroy();
     await until(async () => seen.openStreams === 0 && (await remaining()) > 0.59);
@@ -105,7 +106,7 @@ for (const [module, post] of Object.entries(CLIENTS)) {
   });
 
   test(`${module}: a request that cannot connect keeps its error and is free`, async (t) => {
-    const { server, url } = await start(t, module);
+    const { server, url } = await start(t);
     await new Promise((resolve) => server.close(resolve));
     await assert.rejects(post(url, CHAT), /ECONNREFUSED/);
     assert.equal(await remaining(), 0.6);
@@ -117,7 +118,7 @@ const postWithFetch = (url: string, body: object, options: RequestInit) =>
 
 for (const [module, post] of Object.entries({ ...CLIENTS, fetch: postWithFetch })) {
   test(`${module}: an aborted request that is not streamed is charged its usage`, async (t) => {
-    const { server, url } = await start(t, module === "fetch" ? "http" : module);
+    const { server, url } = await start(t);
     const controller = new AbortController();
     const response = post(url, { ...CHAT, waits: true }, { signal: controller.signal });
     const [answer] = await once(server, "waiting");
@@ -125,23 +126,19 @@ for (const [module, post] of Object.entries({ ...CLIENTS, fetch: postWithFetch }
     await assert.rejects(response, { name: "AbortError" });
     assert((await remaining()) > 0.35);
     answer();
-    const { channel } = haltgate.currentSession();
-    await until(() => channel.openModelCalls === 0 && channel.outbox.pending().length === 0);
-    assert.equal(await remaining(), 0.35);
+    await until(async () => (await remaining()) === 0.35);
   });
 }
 
 test("a response that is unexpectedly a stream can be aborted", async (t) => {
   const [{ url, seen }, controller] = [await start(t), new AbortController()];
-  await postWithFetch(url, { ...CHAT, stream: "true" }, { signal: controller.signal });
+  await postWithFetch(url, { ...CHAT, streamsAnyway: true }, { signal: controller.signal });
   controller.abort();
   await until(() => seen.openStreams === 0);
 });
 
-test("http: a request keeps its proxy and its timeout", async (t) => {
-  const { origin, url } = await start(t);
-  await text(await CLIENTS.http(origin, CHAT, { path: `https://api.openai.com${PATH}` }));
-  assert.equal(await remaining(), 0.35);
+test("http: a request keeps its timeout", async (t) => {
+  const { url } = await start(t);
   const request = http.request(url, { method: "POST" }).on("error", () => {});
   await once(request.setTimeout(1).end(JSON.stringify({ ...CHAT, stream: true })), "timeout");
   request.destroy();
@@ -207,10 +204,8 @@ test("an unknown path on a shared host passes with one warning, unless it is cou
   assert.deepEqual(hosts, ["ai-gateway.vercel.sh", "x.cloud.databricks.com"]);
 });
 
-test("the open request of a callback does not hide the warning about another", async (t) => {
+test("a request of the package undici causes a warning", async (t) => {
   const { url, seen } = await start(t);
-  announced.set({} as never, () => false);
-  t.after(() => announced.clear());
   await undiciFetch(url, POST);
   assert.match(seen.warnings, /NOT metered/);
 });

@@ -144,7 +144,7 @@ test("worker threads share the budget and the approver of their parent", () => {
       await startWorker();
     }
     await pay();`);
-  assert.match(stdout, /^ran\nran\nbudget_exceeded\n$/);
+  assert.match(stdout, /^ran\nran\nbudget_overrun\n$/);
 });
 
 test("a worker thread needs no init of its own", () => {

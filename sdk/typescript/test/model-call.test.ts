@@ -140,22 +140,21 @@ describe("estimateInputTokens", () => {
   const base64 = "A".repeat(600_000);
   const image = { type: "image", source: { type: "base64", data: base64 } };
 
-  test("counts dense text more than prose", () => {
+  test("counts a token for every three bytes", () => {
     const tokens = (text: string) => estimateInputTokens(text) - estimateInputTokens("");
     assert.deepEqual(
       ["one two three", "1,2,3", "f".repeat(40), "é語😀"].map(tokens),
-      [4, 5, 27, 7],
+      [4, 2, 13, 3],
     );
   });
 
-  test("counts an image by its type, but only in a message", () => {
+  test("counts a long Base64 string as an image", () => {
     assert(estimateInputTokens({ messages: [{ content: [image] }] }) < 6000);
-    assert(estimateInputTokens({ tools: [{ schema: image }] }) > base64.length / 2);
   });
 
   test("accepts bytes and cycles", () => {
     const value: Record<string, unknown> = { file: new Uint8Array(1_000_000) };
     value.self = value;
-    assert.equal(Math.round(estimateInputTokens(value) / 1000), 50);
+    assert.equal(Math.round(estimateInputTokens(value) / 1000), 5);
   });
 });

@@ -2,11 +2,12 @@
 
 import assert from "node:assert/strict";
 import { type ChildProcess, execFile, spawn } from "node:child_process";
-import { mkdtemp, rm, writeFile } from "node:fs/promises";
+import { readFileSync } from "node:fs";
+import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
-import { after, afterEach, before } from "node:test";
+import { after, afterEach, before, type TestContext } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
@@ -108,6 +109,12 @@ export class Fixture {
     };
   }
 
+  /** Returns a variable of an agent that uses TLS, without the prefix `HALTGATE_`. */
+  setting(name: string): string {
+    const script = readFileSync(join(this.cluster["directory"], "agent-env"), "utf8");
+    return new RegExp(`HALTGATE_${name}='?([^'\\n]*)`).exec(script)![1]!;
+  }
+
   /** Stores a named guard, which a session can select with its option `guard`. */
   async putGuard(name: string, text: string): Promise<void> {
     const file = join(this.directory, `${name}.toml`);
@@ -123,6 +130,38 @@ export class Fixture {
   /** Returns an amount of the organization's budget, in nano-USD. */
   async amount(name: "held" | "spent"): Promise<bigint> {
     return toNanos((await this.cli("budget", "show", "total"))[name]);
+  }
+
+  /** Waits until the audit log has `count` settled model calls of a session, and returns all. */
+  async charges(session: Session, count = 1): Promise<Record<string, any>[]> {
+    let entries: any[] = [];
+    await until(async () => {
+      const file = join(await mkdtemp(join(this.directory, "audit-")), "log.jsonl");
+      await this.cli("audit", "export", "--to", file);
+      const lines = (await readFile(file, "utf8")).trim().split("\n");
+      entries = lines
+        .map((line) => JSON.parse(line).entry)
+        .filter((entry) => entry?.session_id === session.id && entry.detail?.type === "settled")
+        .filter((entry) => entry.tool_name.startsWith("(model) "));
+      return entries.length >= count;
+    });
+    return entries.map((entry) => ({ ...entry.detail, ...entry.decoded_facts }));
+  }
+
+  /** Starts a central proxy that has the key of the model server, and returns its URL. */
+  async startProxy(t: TestContext): Promise<string> {
+    const config = join(this.directory, "proxy.toml");
+    const upstream = `api = "openai"\nurl = "${this.url}/v1"\napi_key_env = "KEY"`;
+    await writeFile(config, `listen = "127.0.0.1:0"\n[[upstreams]]\nname = "openai"\n${upstream}`);
+    const env = {
+      PATH: process.env.PATH,
+      HALTGATE_URL: `unix://${this.cluster.socket}`,
+      KEY: "managed",
+    };
+    const proxy = spawn(BINARY, ["proxy", "--config", config], { env });
+    t.after(() => void proxy.kill("SIGKILL"));
+    const { value } = await createInterface(proxy.stdout)[Symbol.asyncIterator]().next();
+    return value?.split(" ")[2] ?? assert.fail(`${proxy.stderr.read()}`);
   }
 
   /** Runs a module that can reach the cluster and the model server, and returns its output. */

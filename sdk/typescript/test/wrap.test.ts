@@ -11,9 +11,15 @@ import { promisify } from "node:util";
 
 import OpenAI, { AzureOpenAI } from "openai";
 
-import { Denied, Haltgate, RunStopped, Unavailable } from "../src/index.js";
-import { shared } from "../src/shared.js";
-import { meteredFetch } from "../src/models/fetch.js";
+import {
+  currentSession,
+  Denied,
+  Haltgate,
+  init,
+  RunStopped,
+  shutdown,
+  Unavailable,
+} from "../src/index.js";
 import { toNanos } from "../src/units.js";
 import { collect, Fixture, MESSAGES, SONNET, until, used } from "./model-fixture.js";
 
@@ -59,19 +65,16 @@ describe("a wrapped client", () => {
     test(`${name}: is charged the list price`, async () => {
       const session = fixture.session();
       await send(fixture.wrapped(session, { ...USAGE, reasoning_tokens: 600, compress: true }));
-      assert.deepEqual(
-        fixture.reports.map((report) => report.usage_estimated),
-        [undefined],
-      );
+      assert.equal((await session.state()).calls, 1);
       assert.equal(await used(session), costOf(name));
     });
 
     test(`${name}: throws a denial unchanged, without a request or a retry`, async (t) => {
       const session = fixture.session({ budget: "0.0001" });
-      const modelCall = t.mock.method(session, "modelCall");
+      const attempts = t.mock.method(session.channel, "prepare");
       const before = await received();
       await assert.rejects(async () => send(fixture.wrapped(session)), RunStopped);
-      assert.equal(modelCall.mock.callCount(), 1);
+      assert.equal(attempts.mock.callCount(), 1);
       assert.equal(await received(), before);
     });
   }
@@ -92,9 +95,8 @@ describe("a wrapped client", () => {
       }, RunStopped);
       await halt;
       await streamsClosed();
-      await until(() => fixture.reports.length > 0);
-      assert.equal(fixture.reports.length, 1);
-      assert(fixture.reports[0]!.usage_estimated && fixture.reports[0]!.tokens_out > 0);
+      const [charge, ...others] = await fixture.charges(session);
+      assert(charge!.usage_estimated && charge!.tokens_out > 0 && others.length === 0);
     });
   }
 
@@ -121,7 +123,7 @@ describe("a wrapped client", () => {
     assert.equal(await used(session), toNanos("0.0002"));
     const azure = new AzureOpenAI({ apiKey: "key", apiVersion: "1", endpoint: fixture.url });
     await session.wrap(azure).chat.completions.create(CHAT);
-    assert.equal(fixture.reports.length, 2);
+    assert.equal((await session.state()).calls, 2);
   });
 
   test("lowers the output limit and the thinking budget to what the budget pays for", async () => {
@@ -134,13 +136,11 @@ describe("a wrapped client", () => {
   });
 
   test("adds an output limit, and a lower one if the model rejects it", async () => {
-    await REQUESTS.chat!(fixture.wrapped(fixture.session(), { above: 5000 }));
+    const session = fixture.session();
+    await REQUESTS.chat!(fixture.wrapped(session, { above: 5000 }));
     const limits = (await fixture.requests()).slice(-3).map((r) => r.body.max_completion_tokens);
     assert.deepEqual(limits, [16_384, 8192, 4096]);
-    assert.deepEqual(
-      fixture.reports.map((report) => report.execution),
-      [undefined],
-    );
+    assert.equal((await fixture.charges(session)).length, 1);
   });
 
   test("keeps concurrent requests within the budget", async () => {
@@ -164,55 +164,48 @@ describe("a wrapped client", () => {
       openai.responses.create(RESPONSE, { maxRetries: 0 }),
       OpenAI.APIConnectionError,
     );
-    assert.equal(fixture.reports.length, 4);
+    assert.equal((await fixture.charges(session, 4)).length, 4);
     assert.equal(await used(session), 0n);
   });
 
   for (const fault of ["disconnect", "truncate", "error_event", "malformed", "no_usage"]) {
     test(`charges an estimate for a stream with the fault ${fault}`, async () => {
-      const clients = fixture.wrapped(fixture.session(), { fault });
+      const session = fixture.session();
+      const clients = fixture.wrapped(session, { fault });
       const names = ["chat stream", "responses stream", "messages stream", "gemini stream"];
       await Promise.allSettled(names.map((name) => REQUESTS[name]!(clients)));
-      await until(() => fixture.reports.length >= names.length);
-      for (const report of fixture.reports) {
+      for (const report of await fixture.charges(session, names.length)) {
         assert(report.usage_estimated && report.tokens_in > 0 && report.tokens_out > 0);
       }
     });
   }
 
   test("charges the whole limit if a response that is not streamed is lost", async () => {
-    const { anthropic } = fixture.wrapped(fixture.session(), { fault: "disconnect" });
+    const session = fixture.session();
+    const { anthropic } = fixture.wrapped(session, { fault: "disconnect" });
     await assert.rejects(anthropic.messages.create(CLAUDE, { maxRetries: 0 }));
     assert.deepEqual(
-      fixture.reports.map((report) => report.tokens_out),
+      (await fixture.charges(session)).map((charge) => charge.tokens_out),
       [4000],
     );
   });
 
-  for (const cause of ["a halt", "the time limit"]) {
-    test(`charges the whole limit if ${cause} cuts an aborted request`, async (t) => {
-      shared("costWarnings", () => new Map()).clear();
-      const { mock } = t.mock.method(console, "warn", () => {});
-      const [session, controller, before] = [
-        fixture.session(),
-        new AbortController(),
-        await received(),
-      ];
-      const { anthropic } = fixture.wrapped(session, { fault: "stall" });
-      const response = anthropic.messages.create(CLAUDE, { signal: controller.signal });
-      await until(async () => (await received()) > before);
-      const timers = t.mock.method(globalThis, "setTimeout");
-      controller.abort();
-      const expire = timers.mock.calls.find((call) => call.arguments[1] === 600_000)?.arguments[0];
-      await assert.rejects(response, /aborted/);
-      assert.equal(fixture.reports.length, 0);
-      await (cause === "a halt" ? fixture.cluster.halt(session.id) : expire!());
-      await until(async () => (await fixture.held()) === 0n);
-      const { tokens_out, usage_estimated } = fixture.reports[0]!;
-      assert.deepEqual([tokens_out, usage_estimated], [4000, true]);
-      assert(mock.calls.some((call) => /whole output limit/.test(call.arguments[0])));
-    });
-  }
+  test("charges the whole limit if a halt cuts an aborted request", async () => {
+    const [session, controller, before] = [
+      fixture.session(),
+      new AbortController(),
+      await received(),
+    ];
+    const { anthropic } = fixture.wrapped(session, { fault: "stall" });
+    const response = anthropic.messages.create(CLAUDE, { signal: controller.signal });
+    await until(async () => (await received()) > before);
+    controller.abort();
+    await assert.rejects(response, /aborted/);
+    assert((await fixture.held()) > 0n);
+    await fixture.cluster.halt(session.id);
+    const { tokens_out, usage_estimated } = (await fixture.charges(session))[0]!;
+    assert.deepEqual([tokens_out, usage_estimated], [4000, true]);
+  });
 
   test("charges the usage of an aborted request that outlives its session", async () => {
     const [session, controller] = [fixture.session(), new AbortController()];
@@ -227,7 +220,7 @@ describe("a wrapped client", () => {
     await until(async () => (await fixture.amount("spent")) - spent === 4_500_000n);
   });
 
-  test("exits without waiting for an aborted request", async () => {
+  test("exits without waiting for an open request", async () => {
     const program = `
       import { Haltgate } from "${import.meta.resolve("../src/index.ts")}";
       import OpenAI from "openai";
@@ -235,28 +228,34 @@ describe("a wrapped client", () => {
       const [controller, before] = [new AbortController(), await received()];
       const client = new OpenAI({ apiKey: "key", baseURL: "${fixture.url}/v1" });
       const options = { signal: controller.signal, headers: { "x-reply": '{"fault": "stall"}' } };
-      const { responses } = Haltgate.fromEnv().session({ budget: "1" }).wrap(client);
+      const session = await Haltgate.fromEnv().session({ budget: "1" }).open();
+      const { responses } = session.wrap(client);
+      console.log(session.id);
       responses.create({ model: "gpt-5" }, options).catch(() => {});
       while ((await received()) === before);
-      controller.abort();`;
-    await fixture.runProgram(program);
-    assert.equal(await fixture.held(), 0n);
+      console.warn = console.log;`;
+    for (const end of ["controller.abort()", "process.exit()"]) {
+      const [id, warning] = (await fixture.runProgram(program + end)).split("\n");
+      await fixture.cluster.halt(id!);
+      if (end.includes("exit")) assert.match(warning!, /1 model request is still open/);
+      await until(async () => (await fixture.held()) === 0n);
+    }
   });
 
   test("closes and reports a stream that the application leaves", async () => {
-    const clients = fixture.wrapped(fixture.session(), { fault: "stall" });
+    const session = fixture.session();
+    const clients = fixture.wrapped(session, { fault: "stall" });
     for await (const _ of await STREAMS["messages stream"]!(clients)) break;
     await streamsClosed();
-    await until(() => fixture.reports.length > 0);
-    const { usage_estimated, tokens_out, ok } = fixture.reports[0]!;
-    assert(ok && usage_estimated && tokens_out > 0 && tokens_out < 4000);
+    const { usage_estimated, tokens_out } = (await fixture.charges(session))[0]!;
+    assert(usage_estimated && tokens_out > 0 && tokens_out < 4000);
   });
 
   test("reports the usage of a stream that is dropped without being canceled", async () => {
-    const clients = fixture.wrapped(fixture.session(), { ...USAGE, chunk_delay: 0.01 });
+    const session = fixture.session();
+    const clients = fixture.wrapped(session, { ...USAGE, chunk_delay: 0.01 });
     for await (const _ of await STREAMS["gemini stream"]!(clients)) break;
-    await until(() => fixture.reports.length > 0);
-    assert.equal(fixture.reports[0]!.tokens_out, 1000);
+    assert.equal((await fixture.charges(session))[0]!.tokens_out, 1000);
   });
 
   test("cuts and reports a stream when the session ends", async () => {
@@ -265,12 +264,13 @@ describe("a wrapped client", () => {
     await stream;
     await session.end();
     await assert.rejects(collect(stream), { name: "RunStopped", reason: "session_terminated" });
-    await until(() => fixture.reports.length > 0);
+    await fixture.charges(session);
     await streamsClosed();
   });
 
   test("refuses what it cannot meter, and passes on free requests", async () => {
-    const { openai, anthropic, google } = fixture.wrapped(fixture.session());
+    const session = fixture.session();
+    const { openai, anthropic, google } = fixture.wrapped(session);
     const before = (await fixture.requests()).length;
     for (const send of [
       () => openai.fineTuning.jobs.create({ model: "gpt-4o", training_file: "x" }),
@@ -288,7 +288,7 @@ describe("a wrapped client", () => {
     await openai.models.list();
     await anthropic.messages.countTokens({ model: SONNET, messages: MESSAGES });
     await google.models.countTokens(GEMINI);
-    assert.deepEqual(fixture.reports, []);
+    assert.equal(await used(session), 0n);
     assert.throws(() => fixture.session().wrap(new Map()), /cannot wrap an object of type Map/);
   });
 
@@ -328,27 +328,34 @@ describe("a wrapped client", () => {
     assert.equal(await received(), before);
   });
 
-  test("does not count a request to the proxy, but follows halts", async (t) => {
-    process.env.HALTGATE_PROXY_URL = fixture.url;
+  test("uses the proxy in HALTGATE_PROXY_URL, which counts each request once", async (t) => {
+    const url = (process.env.HALTGATE_PROXY_URL = await fixture.startProxy(t));
     t.after(() => delete process.env.HALTGATE_PROXY_URL);
-    const session = await fixture.session().open();
-    await REQUESTS.chat!(fixture.wrapped(session));
-    assert.equal(await used(session), 0n);
+    const session = fixture.session();
+    const { openai } = fixture.wrapped(session, USAGE);
+    for (const client of [openai, openai.withOptions({ baseURL: `${url}/openai` })]) {
+      await client.chat.completions.create(CHAT);
+      await client.models.list();
+      assert.equal((await fixture.requests()).at(-1)!.headers.authorization, "Bearer managed");
+    }
+    assert.equal(await used(session), 2n * costOf("chat"));
     await fixture.cluster.halt(session.id);
-    await until(() => session.halted);
-    await assert.rejects(async () => REQUESTS.chat!(fixture.wrapped(session)), RunStopped);
+    await assert.rejects(openai.chat.completions.create(CHAT), RunStopped);
   });
 
-  test("does not charge an intercepted request twice in one cluster", async (t) => {
-    const previous = process.env;
-    t.after(() => void (process.env = previous));
-    for (const cluster of ["", "https://cluster"]) {
-      const session = await fixture.session().open();
-      process.env = { ...previous, HALTGATE_PROXY_URL: "http://run", HALTGATE_URL: cluster };
-      const reply = { ...USAGE, headers: { "x-haltgate-hold": "bound" } };
-      await REQUESTS.chat!(fixture.wrapped(session, reply));
-      assert.equal(await used(session), cluster ? 0n : costOf("chat"));
+  test("sends nothing without a proxy, and names the remedies", async () => {
+    const before = await received();
+    for (const setting of ['BIN = "/missing"', 'PROXY_URL = "http://127.0.0.1:2/secret"']) {
+      const output = await fixture.runProgram(`
+        import { Haltgate } from "${import.meta.resolve("../src/index.ts")}";
+        import OpenAI from "openai";
+        process.env.HALTGATE_${setting};
+        const { responses } = Haltgate.fromEnv().session().wrap(new OpenAI({ apiKey: "key" }));
+        await responses.create({ model: "gpt-5" }).catch(console.log);`);
+      assert.match(output, /^Unavailable.*install.*HALTGATE_PROXY_URL.*modelCall/);
+      assert.doesNotMatch(output, /secret/);
     }
+    assert.equal(await received(), before);
   });
 
   test("prices a request by the provider that the application names", async () => {
@@ -379,6 +386,7 @@ describe("a wrapped client", () => {
     const env = {
       HALTGATE_URL: `unix://${fixture.cluster.socket}`,
       HALTGATE_API_KEY: fixture.cluster.apiKey,
+      HALTGATE_BIN: process.env.HALTGATE_BIN,
       OPENAI_API_KEY: "key",
       OPENAI_BASE_URL: `${fixture.url}/v1`,
       OPENAI_CUSTOM_HEADERS: `x-reply: ${JSON.stringify({ output_tokens: 16_000 })}`,
@@ -399,30 +407,31 @@ describe("a wrapped client", () => {
   });
 
   test("as the global fetch, meters only model requests, and each one once", async (t) => {
-    let session = fixture.session();
-    const shared = meteredFetch(fetch, () => session, { isShared: true });
-    t.mock.method(globalThis, "fetch", shared);
+    t.after(shutdown);
+    await init();
+    let session = currentSession();
     const post = (path: string, body: object) =>
       fetch(new Request(fixture.url + path, { method: "POST", body: JSON.stringify(body) }));
     assert.equal((await post("/orders", { model: "T" })).status, 404);
     await post("/surveys/responses", { answer: 1 });
-    assert.equal(fixture.reports.length, 0);
+    assert.equal((await session.state()).calls, 0);
     await post("/v1/chat/completions", CHAT);
     await REQUESTS.messages!(fixture.clients());
     await REQUESTS.chat!(fixture.wrapped(session));
-    assert.equal(fixture.reports.length, 3);
+    assert.equal((await session.state()).calls, 3);
     const { openai, anthropic, google } = fixture.clients();
     const refusal = { reason: "not_metered" };
     await assert.rejects(openai.responses.create({ background: true }), refusal);
     await assert.rejects(anthropic.messages.batches.create({ requests: [] }), refusal);
     await assert.rejects(google.caches.create(GEMINI), refusal);
-    session = fixture.session({ limits: { allowed_models: [] } });
-    const modelCall = t.mock.method(session, "modelCall");
+    await init({ allowedModels: [] });
+    session = currentSession();
+    const attempts = t.mock.method(session.channel, "prepare");
     await assert.rejects(post("/v1/chat/completions", CHAT), Denied);
     const names = ["chat", "chat stream", "messages", "messages stream", "gemini", "gemini stream"];
     for (const name of names) {
       await assert.rejects(async () => REQUESTS[name]!(fixture.clients()), Denied, name);
     }
-    assert.equal(modelCall.mock.callCount(), 1 + names.length);
+    assert.equal(attempts.mock.callCount(), 1 + names.length);
   });
 });

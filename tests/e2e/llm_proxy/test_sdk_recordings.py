@@ -100,9 +100,6 @@ def results(sdk: str, results_by_sdk: dict[str, list[Result]]) -> list[Result]:
 @pytest.fixture(scope="module")
 def results_by_sdk(request: pytest.FixtureRequest) -> dict[str, list[Result]]:
     recordings = load(SELECTION)
-    for recording in recordings:
-        # JavaScript reads `1.0` as `1`, for which the estimate is two tokens lower.
-        recording.request = re.sub(rb"(?<=\d)\.0(?=\s*[],}])", b"", recording.request)
     with pytest.MonkeyPatch.context() as patch:
         # Each request has its own session, by which its entries in the audit log are found.
         patch.setenv("HALTGATE_GUARD_SESSIONS_MAX_SESSIONS_PER_AGENT", "100000")
@@ -160,7 +157,7 @@ def send(http: httpx.Client, replay: Replay) -> Response | None:
 
 
 def send_through_typescript(recordings: list[Recording]) -> list[tuple[Replay, Response | None]]:
-    with ReplayServer() as server:
+    with https_proxy(recordings) as (server, ca):
         requests = [
             {
                 "name": server.add(recording, "typescript").name,
@@ -172,7 +169,7 @@ def send_through_typescript(recordings: list[Recording]) -> list[tuple[Replay, R
         ]
         output = subprocess.check_output(
             [ROOT / "scripts/test/typescript", "replay"],
-            input=json.dumps({"server": server.url, "requests": requests}).encode(),
+            input=json.dumps({"server": server.url, "ca": ca, "requests": requests}).encode(),
         )
     responses = [
         fields and Response(*fields[:2], base64.b64decode(fields[2]))

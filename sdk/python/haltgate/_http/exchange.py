@@ -204,7 +204,7 @@ def _denial(status: int, headers: Mapping[str, str], message: str) -> Denied:
         body = json.loads(base64.b64decode(encoded))
         return model_denial_error(parse_verdict(body, body["request_id"]))
     reason = headers["x-haltgate-error"]
-    if reason in ("not_metered", "unsupported_path"):
+    if reason in ("not_metered", "unsupported_path", "invalid_request"):
         advice = "To exempt the URL, pass providers={URL: None} to haltgate.init"
         return Denied(f"{message} {advice} (not_metered)", reason="not_metered")
     if not 400 <= status <= 428:

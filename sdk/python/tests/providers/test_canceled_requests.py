@@ -26,6 +26,8 @@ pytestmark = pytest.mark.suite("python", environment="providers")
 
 CHAT = {"model": "gpt-4o", "messages": [{"role": "user", "content": "Hi."}], "max_tokens": 10_000}
 PRICES, LIMIT_COST = ("2.50", "10"), Decimal("0.10")
+# In seconds. The proxy does not forward a request whose client has already left.
+TIMEOUT = 2
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -91,7 +93,7 @@ def test_request_that_times_out_costs_its_bill(
     async def main() -> None:
         async with haltgate.run(budget_usd=1) as run, library.AsyncClient() as client:
             with pytest.raises(library.ReadTimeout):
-                await post(client, server, timeout=library.Timeout(60, read=0.05))
+                await post(client, server, timeout=library.Timeout(60, read=TIMEOUT))
             await asyncio.to_thread(until, lambda: server.requests)
             assert spent(run) > LIMIT_COST
             gate.set()
@@ -147,7 +149,7 @@ def test_canceled_request_that_outlives_its_run_costs_its_bill(
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("timeout", [{"total": 1}, {"sock_read": 0.05}])
+@pytest.mark.parametrize("timeout", [{"total": TIMEOUT}, {"sock_read": TIMEOUT}])
 def test_aiohttp_request_that_times_out_costs_its_bill(
     server: ModelServer, gate: threading.Event, timeout: Any
 ) -> None:
@@ -167,9 +169,9 @@ def time_out(library: Any, server: ModelServer) -> None:
     url = f"{server.openai_url}/chat/completions"
     with pytest.raises(TimeoutError if library is urllib else library.ReadTimeout):
         if library is urllib:
-            urllib.request.urlopen(url, json.dumps(CHAT).encode(), timeout=0.1)
+            urllib.request.urlopen(url, json.dumps(CHAT).encode(), timeout=TIMEOUT)
         else:
-            library.post(url, json=CHAT, timeout=0.1)
+            library.post(url, json=CHAT, timeout=TIMEOUT)
     until(lambda: server.requests)
 
 

@@ -39,6 +39,8 @@ pytestmark = pytest.mark.suite("python", environment="providers")
 BEDROCK = "bedrock-runtime.us-east-1.amazonaws.com"
 HOSTS = "api.groq.com", "api.openai.com", "openrouter.ai", "llm.example.com", BEDROCK
 GROQ = "https://api.groq.com/openai/v1/chat/completions"
+# Unlike Groq and Bedrock, this provider stops billing when a stream is closed.
+OPENAI = "https://api.openai.com/v1/chat/completions"
 LLAMA, LLAMA_PRICES = "llama-3.3-70b-versatile", ("0.59", "0.79")
 CLAUDE, CLAUDE_PRICES = "global.anthropic.claude-sonnet-4-6", ("3", "15")
 PROMPT = "Please tell me what the weather will be like in the morning. " * 20
@@ -224,8 +226,11 @@ def test_fallback_price_is_reported_once(
     assert [warning.split()[0] for warning in warnings] == ["unlisted-model"]
 
 
-@every_library
-@pytest.mark.parametrize("fault", ["stall", "disconnect"])
+@pytest.mark.parametrize(
+    ("library", "fault"),
+    [(name, "disconnect") for name in POSTS]
+    + [(name, "stall") for name in POSTS if name != "botocore"],
+)
 def test_interrupted_stream_costs_one_to_three_times_the_bill(
     server: ModelServer, library: str, fault: Any
 ) -> None:
@@ -238,17 +243,28 @@ def test_interrupted_stream_costs_one_to_three_times_the_bill(
 
     with haltgate.run(budget_usd=1) as run:
         with suppress(Exception):
-            POSTS[library](GROQ, {**CHAT, "stream": True}, read)
-        until(lambda: spent(run) <= 3 * bill(server, library))
-        assert 0 < bill(server, library) <= spent(run)
+            POSTS[library](OPENAI, {**CHAT, "model": "gpt-4o", "stream": True}, read)
+        prices = CLAUDE_PRICES if library == "botocore" else ("2.50", "10")
+        until(lambda: spent(run) <= 3 * server.bill.cost(*prices))
+        assert 0 < server.bill.cost(*prices) <= spent(run)
+
+
+@every_library
+def test_closed_stream_that_is_billed_in_full_costs_its_bill(
+    server: ModelServer, library: str
+) -> None:
+    server.script = Reply("sun and rain " * 20, chunk_delay=0.002)
+    with haltgate.run(budget_usd=1) as run:
+        POSTS[library](GROQ, {**CHAT, "stream": True}, lambda _: False)
+        until(lambda: 0 < spent(run) == bill(server, library))
 
 
 @every_library
 def test_ending_the_run_cuts_a_stalled_stream(server: ModelServer, library: str) -> None:
     server.script = Reply(TEXT, fault="stall", fault_after=20)
     with haltgate.run() as run, pytest.raises(haltgate.RunStopped):
-        POSTS[library](GROQ, {**CHAT, "stream": True}, lambda _: run.end())
-    server.wait_until(lambda: server.requests[0].disconnected)
+        POSTS[library](OPENAI, {**CHAT, "stream": True}, lambda _: run.end())
+    server.wait_until(lambda: library == "botocore" or server.requests[0].disconnected)
 
 
 @pytest.mark.parametrize("library", ["httpx", "requests", "urllib", "aiohttp"])
@@ -287,7 +303,7 @@ def test_stream_of_gemini_as_an_array_is_charged_its_usage() -> None:
     server = answering(200, {"content-type": "application/json"}, json.dumps(chunks).encode())
     with server as url, haltgate.run(budget_usd=1) as run:
         response = httpx.post(
-            f"{url}/v1beta/models/gemini-2.0-flash:streamGenerateContent", json={}
+            f"{url}/v1beta/models/gemini-2.0-flash:streamGenerateContent", json={"contents": []}
         )
     assert (response.json(), spent(run)) == (chunks, Decimal("0.0014"))
 

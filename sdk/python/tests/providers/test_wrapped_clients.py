@@ -338,7 +338,7 @@ def test_fallbacks_that_name_no_other_model_are_accepted(
 
 def test_field_mask_cannot_remove_the_usage(session: Session, server: ModelServer) -> None:
     google = session.wrap(new_client("google", server.url))
-    with pytest.raises(Denied, match="query parameter fields"):
+    with pytest.raises(Denied, match="its query may contain only"):
         post(google, "?fields=candidates", {"contents": []})
     generate(google, headers={"X-Goog-FieldMask": "candidates"})
     (request,) = server.requests

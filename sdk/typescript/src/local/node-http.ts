@@ -23,6 +23,7 @@ import {
   Exchange,
   EXCHANGE_HEADER,
   findExchange,
+  openExchanges,
 } from "../models/exchange.js";
 import { configuredUrl, SDK_HEADER } from "../models/proxy.js";
 import { isUnder, providerOfHost } from "../models/routes.js";
@@ -105,6 +106,14 @@ function divertHttp1(): void {
       request.onSocket(asSocket(socket).setTimeout(options.timeout ?? 0));
     },
   });
+  // A client's own `fetch` can use an agent that does not inherit from `http.Agent`.
+  const { onSocket } = http.ClientRequest.prototype;
+  http.ClientRequest.prototype.onSocket = function (...args) {
+    const exchange =
+      !diverted.has(this) && openExchanges.get(String(this.getHeader(EXCHANGE_HEADER)));
+    if (exchange) this.destroy((exchange.failure = notMetered("a request with a custom agent")));
+    onSocket.apply(this, args);
+  };
 }
 
 function divertHttp2(): void {

@@ -27,12 +27,21 @@ const MAX_PRICE_CONTEXT = 8;
 const MAX_NAME_BYTES = 64;
 const MAX_MODEL_BYTES = 256;
 
-const warnings = shared("costWarnings", () => new Set<string>());
+// How often each warning has occurred, and when it may be logged again.
+const warnings = shared("costWarnings", () => new Map<string, { count: number; due: number }>());
 
 /** @internal Logs a warning unless this process has already logged it. */
 export function warnOnce(message: string): void {
-  if (!warnings.has(message)) warn(message);
-  warnings.add(message);
+  if (!warnings.has(message)) warnEachTime(message);
+}
+
+/** Logs the first ten occurrences of a warning, and then at most one per minute. */
+function warnEachTime(message: string): void {
+  const state = warnings.get(message) ?? { count: 0, due: 0 };
+  warnings.set(message, state);
+  if (++state.count > 10 && performance.now() < state.due) return;
+  state.due = performance.now() + 60_000;
+  warn(state.count > 1 ? `${message} (${state.count} times so far)` : message);
 }
 
 /** The options of `Session.modelCall`. */
@@ -100,7 +109,7 @@ export interface Hold {
 
 /** Reports calls that the application has dropped, so that their holds are not renewed forever. */
 const dropped = new FinalizationRegistry<[Hold, Json]>(([hold, outcome]) => {
-  if (outcome.tokens_out) warnOnce(WHOLE_LIMIT_WARNING);
+  if (outcome.tokens_out) warnEachTime(WHOLE_LIMIT_WARNING);
   void hold.settle(outcome);
 });
 
@@ -166,7 +175,7 @@ export class ModelCall {
    */
   interrupted(error?: unknown): Promise<void> {
     const usage = this.#heldUsage();
-    if (usage.outputTokens && !this.#report) warnOnce(WHOLE_LIMIT_WARNING);
+    if (usage.outputTokens && !this.#report) warnEachTime(WHOLE_LIMIT_WARNING);
     // Only the type is reported, because a provider's message can quote the prompt.
     const hasFailed = error instanceof Error && error.name !== "AbortError";
     const failure = hasFailed ? { ok: false, error: error.name } : {};

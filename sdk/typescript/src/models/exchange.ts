@@ -107,12 +107,12 @@ export class Exchange {
       if (option) throw notMetered(`a request whose connection has the option ${option}`);
       const ca = settings.ca ? [settings.ca].flat().join("\n") : undefined;
       const fields = { subagent, provider, ca, http_proxy: httpProxy(settings) };
+      this.#step.reachedProxy ||= !isFree;
       const found = await proxyRoute(session, upstream, { ...fields, reads_response: true });
       for (const name of ["host", "proxy-authorization", EXCHANGE_HEADER]) headers.delete(name);
       headers.set(SDK_HEADER, found.header);
       const url = new URL(found.url);
       this.proxyOrigin = url.origin;
-      this.#step.reachedProxy ||= !isFree;
       return url;
     } catch (error) {
       throw (this.failure = error);
@@ -234,8 +234,10 @@ async function readDenial(response: Response): Promise<Denied> {
     const fields = JSON.parse(Buffer.from(encoded, "base64").toString());
     return denialError(parseVerdict(fields, fields.request_id), { isModelCall: true });
   }
-  if (/^(not_metered|unsupported_path)$/.test(reason))
-    return notMetered(`this request (${message})`);
+  if (["not_metered", "unsupported_path", "invalid_request"].includes(reason)) {
+    // The proxy's advice is for Python.
+    return notMetered(`this request (${message.replace(/[.;] [^.;]*model_call.*/, "")})`);
+  }
   if (status === 502) throw connectionError(message + (/certif/i.test(message) ? TLS_HINT : ""));
   if (status < 400 || status > 428) return unavailable(reason, message);
   const type = status === 402 ? RunStopped : Denied;

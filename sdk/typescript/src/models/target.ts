@@ -59,7 +59,8 @@ export function findTarget(
   const own = providerOfHost(url.hostname);
   const isKnown = provider || (own && !own.has_shared_hosts) || isUnder(address, configuredUrl());
   const hasOnlyModels = isKnown || wrapped || SDK_USER_AGENT.test(text);
-  if (kind === "outside" || (kind === "free" && !(sendsFree && isKnown))) return undefined;
+  if (kind === "outside" || (kind === "free" && !(sendsFree && (isKnown || wrapped))))
+    return undefined;
   if (kind === "unsupported" && !wrapped) {
     // An adapter counts the requests whose API Haltgate does not know.
     if (step) return undefined;

@@ -41,7 +41,11 @@ const BASE64 = /(?<=[",])[A-Za-z0-9+/]{15000}[A-Za-z0-9+/]*/g;
  */
 export function estimateInputTokens(value: unknown): number {
   let images = 0;
+  const parents: unknown[] = [];
   const json = JSON.stringify([value], function (name, item) {
+    parents.length = parents.indexOf(this) + 1;
+    if (parents.includes(item)) return undefined;
+    parents.push(item);
     if (ArrayBuffer.isView(this[name]) || item instanceof ArrayBuffer) return ++images;
     return typeof item === "bigint" ? String(item) : item;
   });

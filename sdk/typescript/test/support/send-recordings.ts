@@ -5,18 +5,20 @@
  * has refused the request.
  */
 
+import { readFileSync } from "node:fs";
 import { json } from "node:stream/consumers";
 
-const { server, requests } = (await json(process.stdin)) as {
+import { ProxyAgent, setGlobalDispatcher } from "undici";
+
+import * as haltgate from "../../src/index.js";
+
+const { server, ca, requests } = (await json(process.stdin)) as {
   server: string;
+  ca: string;
   requests: Record<"name" | "method" | "url" | "body", string>[];
 };
 
-// The SDK wraps this function, so it sees the real URLs.
-const original = fetch;
-globalThis.fetch = (url, init) => original(`${url}`.replace(/^https:\/\/[^/]+/, server), init);
-const haltgate = await import("../../src/index.js");
-
+setGlobalDispatcher(new ProxyAgent({ uri: server, requestTls: { ca: readFileSync(ca) } }));
 await haltgate.init({ defaultRules: false });
 for (const { name, method, url, body } of requests) {
   const result = await haltgate.run({ key: name }, async () => {

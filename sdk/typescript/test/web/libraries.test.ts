@@ -1,4 +1,4 @@
-/** Runs libraries that have no adapter, with their default hosts, up to the budget of `init`. */
+/** Runs libraries that have no adapter up to the budget of `init`. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -26,32 +26,31 @@ const agent = new Agent({ id: "tutor", name: "Tutor", instructions: "Be brief.",
 const ask = async () => (await agent.generate("Suggest a name.")).text;
 `;
 const AXIOS = `
-import https from "node:https";
 import axios from "axios";
-const httpsAgent = new https.Agent();
-httpsAgent.createConnection = () => connect(server.port, server.hostname);
-const [url, body] = ["https://api.openai.com/v1/chat/completions", { model: "gpt-4o", messages: [] }];
-const ask = async () => (await axios.post(url, body, { httpsAgent })).data.choices[0].message.content;
-`;
-// The AWS SDK uses HTTP/2, which a relay translates for the model server. The first request is
-// throttled, and the SDK repeats it.
-const AWS = `
-import http2 from "node:http2";
-import { BedrockRuntime } from "@aws-sdk/client-bedrock-runtime";
-import undici from "undici";
-let received = 0;
-const relay = http2.createServer(async (request, response) => {
-  if (received++ === 0) return request.resume().on("end", () => response.writeHead(429).end("{}"));
-  const { headers, body } = await undici.request(server.origin + request.url, { method: "POST", body: request });
-  body.pipe(response.writeHead(200, { "content-type": headers["content-type"] }));
+import http from "node:http";
+const tunnel = http.createServer().on("connect", (_, socket) => {
+  socket.write("HTTP/1.1 200 OK\\r\\n\\r\\n");
+  socket.unref().pipe(connect(server.port, server.hostname).unref()).pipe(socket);
 });
-await new Promise((resolve) => relay.listen(0, "127.0.0.1", resolve).unref());
-const createConnection = () => connect(relay.address().port, "127.0.0.1");
+await new Promise((resolve) => tunnel.listen(0, "127.0.0.1", resolve).unref());
+const proxy = { protocol: "http", host: "127.0.0.1", port: tunnel.address().port };
+const [url, body] = ["http://api.openai.com/v1/chat/completions", { model: "gpt-4o", messages: [] }];
+const ask = async () => (await axios.post(url, body, { proxy })).data.choices[0].message.content;
+`;
+// The AWS SDK uses HTTP/2. The first request is throttled, and the SDK repeats it.
+const AWS = `
+import { BedrockRuntime } from "@aws-sdk/client-bedrock-runtime";
 const client = new BedrockRuntime({
   region: "us-east-1",
   credentials: { accessKeyId: "id", secretAccessKey: "key" },
-  requestHandler: { disableConcurrentStreams: true, nodeHttp2ConnectOptions: { createConnection } },
+  endpoint: server.origin,
 });
+let sent = 0;
+const throttle = (next) => (args) => {
+  args.request.headers["x-reply"] = JSON.stringify(sent++ ? { output_tokens: 2000 } : { status: 429 });
+  return next(args);
+};
+client.middlewareStack.addRelativeTo(throttle, { relation: "before", toMiddleware: "httpSigningMiddleware" });
 const input = { modelId: "global.anthropic.claude-sonnet-4-6", messages: [], inferenceConfig: { maxTokens: 2000 } };
 async function ask(count) {
   if (count % 2) return (await client.converse(input)).output.message.content[0].text;
