@@ -19,6 +19,7 @@ import * as haltgate from "../src/index.js";
 import OpenAI from "openai";
 import undici, { Agent, MockAgent, Pool, ProxyAgent } from "undici";
 
+import { PATH_SETS, PROVIDERS } from "../src/models/provider-data.js";
 import { findTarget } from "../src/models/target.js";
 import { Fixture } from "./model-fixture.js";
 
@@ -216,8 +217,23 @@ describe("a model request", () => {
       "api.anthropic.com/v1/oauth/token": false,
       "api.cloudflare.com/client/v4/zones": false,
       "app.example.com/chats/1/messages": false,
+      "app.modal.run/chats/1/messages": false,
     })) {
       assert.equal(Boolean(findTarget("POST", `https://${url}`, () => "")), isForProxy, url);
+    }
+  });
+
+  test("is recognized for each provider in the generated data, also for a new one", (t) => {
+    PROVIDERS.push({ id: "acme", hosts: ["api.acme.example"], bases: { "/llm": ["anthropic"] } });
+    t.after(() => void PROVIDERS.pop());
+    for (const { hosts, bases } of PROVIDERS) {
+      const paths = Object.entries(bases).flatMap(([base, sets]) =>
+        sets.flatMap((set) => PATH_SETS[set]!.metered.map((path) => base + path)),
+      );
+      for (const pattern of hosts.flatMap((host) => paths.map((path) => host + path))) {
+        const url = `https://${pattern.replace(/\*|{model}/g, "x")}`;
+        assert.equal(findTarget("POST", url, () => "")?.isFree, false, url);
+      }
     }
   });
 

@@ -14,8 +14,6 @@ import { type Fetch, meteredFetch } from "../models/fetch.js";
 import { shared } from "../shared.js";
 import { diverted, divertNodeHttp, urlOf, warnIfUnmetered } from "./node-http.js";
 
-export { meteredSession } from "../models/target.js";
-
 const globalFetches = shared("globalFetches", () => new WeakSet<object>());
 
 interface UndiciEvent {

@@ -67,7 +67,12 @@ export function route(method: string, url: URL, named?: ProviderData): Route {
   return found ?? (READS.includes(method) || FREE_PATH.test(path) ? "outside" : "unsupported");
 }
 
-function routeOnOwnHost(provider: ProviderData, method: string, path: string): Route | undefined {
+/** Classifies a request below one of the bases that a provider lists for its own hosts. */
+export function routeOnOwnHost(
+  provider: ProviderData,
+  method: string,
+  path: string,
+): Route | undefined {
   let closest = { base: "", length: Infinity };
   for (const [base, sets] of Object.entries(provider.bases)) {
     const rest = compile(`${base}/**`).exec(path)?.groups?.rest;

@@ -4,6 +4,7 @@ import { current } from "../local/current.js";
 import type { Session } from "../session.js";
 import { configuredUrl } from "./proxy.js";
 import { isUnder, namedProvider, providerById, providerOfHost, READS, route } from "./routes.js";
+import { routeOnOwnHost } from "./routes.js";
 import { currentStep, type ModelStep } from "./step.js";
 
 // The providers' SDKs identify themselves in the header `user-agent` or `x-amz-user-agent`.
@@ -33,7 +34,7 @@ export interface Target extends Payer {
 }
 
 /** Returns the session to which `init` charges model requests, if any. */
-export function meteredSession(): Session | undefined {
+function meteredSession(): Session | undefined {
   const run = current.run.getStore() ?? current.root;
   return run?.runtime.metersModels ? run.session : undefined;
 }
@@ -73,7 +74,8 @@ export function findTarget(
     }
     if (own ? !isKnown : !hasOnlyModels) return undefined;
   }
-  if (!hasOnlyModels && COMMON_PATH.test(url.pathname)) return undefined;
+  const isListed = own && routeOnOwnHost(own, method, url.pathname) === "metered";
+  if (!hasOnlyModels && !isListed && COMMON_PATH.test(url.pathname)) return undefined;
   const isGuess = !hasOnlyModels && !DISTINCTIVE_PATH.test(url.pathname);
   const [subagent, isFree] = [wrapped?.subagent ?? step?.subagent, kind === "free"];
   return { session, subagent, provider, method, url, step, isFree, isGuess, model() {} };
