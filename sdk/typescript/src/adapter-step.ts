@@ -24,8 +24,6 @@ import type { Session } from "./session.js";
 const UNKNOWN_MODEL = "unknown";
 // The prefixes with which gateways and Google's SDK qualify the name of a model.
 const MODEL_PREFIX = /^(openai|anthropic|google|gemini|models)\//;
-// A step waits this long for a rate limit, as a provider's SDK would.
-const MAX_RATE_LIMIT_WAIT_MS = 60_000;
 // A provider generates about this many tokens before it notices that its client has gone.
 const UNDELIVERED_TOKENS = 128;
 
@@ -170,13 +168,13 @@ export class Step {
   private async authorize(signal?: AbortSignal): Promise<ModelCall> {
     const [{ subagent, wait }, { provider }] = [this.requests, this.options];
     const options = { inputTokens: 1, maxOutputTokens: 0, provider, subagent, wait, signal };
-    const deadline = performance.now() + MAX_RATE_LIMIT_WAIT_MS;
+    const start = performance.now();
     while (true) {
       try {
         return await this.session.modelCall(this.model, options);
       } catch (error) {
-        const delay = rateLimitDelay(error);
-        if (!delay || performance.now() + delay > deadline) throw error;
+        const delay = rateLimitDelay(error, start);
+        if (!delay) throw error;
         await setTimeout(delay, undefined, { signal });
       }
     }

@@ -128,11 +128,6 @@ export class Session {
     return this.channel.id;
   }
 
-  /** @internal The other sessions whose budgets pay for the calls of this open session. */
-  get enclosingIds(): string[] {
-    return this.channel.enclosingIds ?? [];
-  }
-
   /** The reason why running tools should stop, or `undefined` if they may continue. */
   get halted(): string | undefined {
     return this.channel.halted;

@@ -40,10 +40,6 @@ export interface Verdict {
   readonly replayed: boolean;
   /** For an allowed model call, the output limit that the reserved budget covers. */
   readonly maxOutputTokens: number;
-  /** For an allowed model call whose hold does not cover the worst case, the input that it covers. */
-  readonly coveredInputTokens: number;
-  /** Whether shadow mode lets a model request be sent without added limits. */
-  readonly forwardUnchanged: boolean;
   /** For an allowed call, the time in milliseconds after which its reservation expires. */
   readonly holdTtlMs: number;
   /** Whether a rule depends on the call's success, so that later calls wait for its report. */
@@ -141,8 +137,6 @@ export function parseVerdict(body: JsonObject, requestId: string): Verdict {
     auditSequence: optional(body, "audit_sequence", text),
     replayed,
     maxOutputTokens: optional(body, "max_output_tokens", count) ?? 0,
-    coveredInputTokens: optional(body, "covered_input_tokens", count) ?? 0,
-    forwardUnchanged: body.forward_unchanged === true,
     holdTtlMs: optional(body, "hold_ttl_ms", count) ?? 0,
     awaitReport: body.await_report === true,
     balance: balance && {

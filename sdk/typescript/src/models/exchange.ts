@@ -27,8 +27,6 @@ import type { ModelStep } from "./step.js";
 import type { Target } from "./target.js";
 
 export const EXCHANGE_HEADER = "x-haltgate-exchange";
-// An adapter's request waits this long for a rate limit, as a provider's SDK would.
-const MAX_RATE_LIMIT_WAIT_MS = 60_000;
 // The proxy cannot apply these options of a connection.
 const UNSUPPORTED_OPTIONS = [
   ...["cert", "pfx", "secureContext", "checkServerIdentity", "crl", "lookup", "localAddress"],
@@ -165,8 +163,8 @@ export class Exchange {
       if (!(await channel.awaitApproval(call, verdict, deadline, signal))) throw denial;
       return void channel.pendingIds.delete(id);
     }
-    const delay = step ? rateLimitDelay(denial) : 0;
-    if (!delay || performance.now() + delay > this.#start + MAX_RATE_LIMIT_WAIT_MS) throw denial;
+    const delay = step ? rateLimitDelay(denial, this.#start) : 0;
+    if (!delay) throw denial;
     await sleep(delay, { signal });
   }
 

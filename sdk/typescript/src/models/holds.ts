@@ -28,6 +28,8 @@ const BUDGET_HELD_WARNING =
   "a model call is waiting because running calls have reserved the budget for their output " +
   "limits, and it waits for up to a minute; set a lower max_tokens, run fewer calls at once or " +
   "raise the budget";
+// An adapter's request waits this long for a rate limit, as a provider's SDK would.
+const MAX_RATE_LIMIT_WAIT_MS = 60_000;
 const MIN_BACKOFF_MS = 25;
 const MAX_BACKOFF_MS = 500;
 // This is the limit of the HTTP API.
@@ -56,15 +58,16 @@ export async function beginModelCall(
   return new ModelCall(model, options, await authorize(channel, model, options, waitMs));
 }
 
-/** Returns the milliseconds after which a rate limit admits a call, or 0 for any other error. */
-export function rateLimitDelay(error: unknown): number {
+/** Returns how many milliseconds a call that began at `start` waits for a rate limit, or 0. */
+export function rateLimitDelay(error: unknown, start: number): number {
   const {
     reason,
     reasonClass,
     retryAfterMs = 0,
   } = (error instanceof Denied && error.verdict) || {};
   const isWindow = reason === "budget_exceeded" && reasonClass === "temporary";
-  return isWindow || reason === "rate_exceeded" ? retryAfterMs : 0;
+  const isSoon = performance.now() + retryAfterMs <= start + MAX_RATE_LIMIT_WAIT_MS;
+  return isSoon && (isWindow || reason === "rate_exceeded") ? retryAfterMs : 0;
 }
 
 /** Returns a call that only serves to report a request that was sent and then denied. */

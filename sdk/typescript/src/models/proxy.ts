@@ -36,7 +36,7 @@ export async function proxyRoute(session: Session, upstream: string, fields: Rou
     session: session.id,
     upstream: isOwn ? undefined : origin,
     key: proxy.directory && apiKey?.file ? undefined : apiKey?.current(),
-    enclosing_sessions: session.enclosingIds,
+    enclosing_sessions: session.channel.enclosingIds,
     ca: proxy.directory && protocol === "https:" ? caFile(proxy, fields.ca) : undefined,
     tags: session.tags,
   }).replace(/[^ -~]/g, (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`);
