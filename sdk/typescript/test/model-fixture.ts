@@ -153,9 +153,15 @@ export class Fixture {
     const config = join(this.directory, "proxy.toml");
     const upstream = `api = "openai"\nurl = "${this.url}/v1"\napi_key_env = "KEY"`;
     await writeFile(config, `listen = "127.0.0.1:0"\n[[upstreams]]\nname = "openai"\n${upstream}`);
+    const pki = this.cluster["directory"];
+    const issue = ["issue", "org/acme/proxy/llm", `--dir=${pki}`, "--name=llm", "--force"];
+    await promisify(execFile)(BINARY, ["access", "pki", ...issue]);
     const env = {
       PATH: process.env.PATH,
-      HALTGATE_URL: `unix://${this.cluster.socket}`,
+      HALTGATE_URL: this.setting("URL"),
+      HALTGATE_CA: this.setting("CA"),
+      HALTGATE_PROXY_CERT: join(pki, "llm.crt"),
+      HALTGATE_PROXY_KEY: join(pki, "llm.key"),
       KEY: "managed",
     };
     const proxy = spawn(BINARY, ["proxy", "--config", config], { env });

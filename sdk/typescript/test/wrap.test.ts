@@ -331,14 +331,20 @@ describe("a wrapped client", () => {
   test("uses the proxy in HALTGATE_PROXY_URL, which counts each request once", async (t) => {
     const url = (process.env.HALTGATE_PROXY_URL = await fixture.startProxy(t));
     t.after(() => delete process.env.HALTGATE_PROXY_URL);
-    const session = fixture.session();
-    const { openai } = fixture.wrapped(session, USAGE);
+    // A proxy with the provider's key drops the header that selects the reply.
+    const bill = async () => {
+      const { input_tokens, output_tokens } = (await fixture.stats()) as any;
+      return BigInt(input_tokens * 1250 + output_tokens * 10_000);
+    };
+    const [session, before] = [fixture.session(), await bill()];
+    const { openai } = fixture.wrapped(session);
     for (const client of [openai, openai.withOptions({ baseURL: `${url}/openai` })]) {
       await client.chat.completions.create(CHAT);
       await client.models.list();
       assert.equal((await fixture.requests()).at(-1)!.headers.authorization, "Bearer managed");
     }
-    assert.equal(await used(session), 2n * costOf("chat"));
+    assert.equal((await session.state()).calls, 2);
+    assert.equal(await used(session), (await bill()) - before);
     await fixture.cluster.halt(session.id);
     await assert.rejects(openai.chat.completions.create(CHAT), RunStopped);
   });
