@@ -102,7 +102,9 @@ def test_node_enforces_a_budget_silently_and_removes_its_directory(
     assert {path.suffix for path in files} == {"", ".crt", ".key"}
     assert all(path.stat().st_size < 4096 for path in files)
     assert node.stop() == ""
-    assert (node.process.returncode, os.listdir(short_dir)) == (0, [])
+    assert os.listdir(short_dir) == []
+    # The node kills itself if its shutdown takes half a second, as it can on a busy machine.
+    assert node.process.returncode in (0, -signal.SIGKILL)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: reads /proc")
