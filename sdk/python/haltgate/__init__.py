@@ -10,6 +10,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from haltgate._models import tls as _tls
 from haltgate._models.call import ModelCall
 from haltgate._models.usage import Usage, estimate_input_tokens
 from haltgate._proposal import Proposal, SignedEvidence
@@ -84,6 +85,8 @@ _LAZY_MODULES = {
     "_local.run": "Run RunState",
     "_local.runtime": "current_session guard init run shutdown",
 }
+
+_tls.record_settings()
 
 
 def __getattr__(name: str) -> Any:

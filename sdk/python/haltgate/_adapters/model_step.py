@@ -23,7 +23,7 @@ from haltgate._adapters.authorizer import AnySession, Authorizer, cancel_on_halt
 from haltgate._adapters.interception import assigned, intercept
 from haltgate._http import hooks
 from haltgate._models.call import ModelCall, stopped_error, warn_once
-from haltgate._models.proxy import ModelStep, current_step
+from haltgate._models.proxy import MAX_RATE_LIMIT_WAIT, ModelStep, current_step
 from haltgate._models.usage import Usage
 from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
 from haltgate._transport.http import log
@@ -39,8 +39,6 @@ T = TypeVar("T")
 _UNKNOWN_MODEL = "unknown"
 # The prefixes with which LiteLLM and Google's SDK qualify the name of a model.
 _MODEL_PREFIX = re.compile("^(openai|anthropic|gemini|models)/")
-# A step waits this many seconds for a rate limit, as a provider's SDK would.
-_MAX_RATE_LIMIT_WAIT = 60.0
 
 running_step: ContextVar[Step | None] = ContextVar("haltgate_running_step", default=None)
 
@@ -193,7 +191,7 @@ class Step:
             subagent=self.requests.subagent,
             wait=self._authorizer.wait,
         )
-        call._rate_limit_wait = _MAX_RATE_LIMIT_WAIT
+        call._rate_limit_wait = MAX_RATE_LIMIT_WAIT
         return call
 
     def _raise_denial(self, error: BaseException | None) -> None:

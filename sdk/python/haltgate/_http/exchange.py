@@ -11,7 +11,6 @@ import json
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
-from contextlib import suppress
 from inspect import isawaitable
 from time import monotonic
 from typing import Any, TypeVar
@@ -19,7 +18,14 @@ from urllib.parse import quote, urlsplit
 
 from haltgate._http.target import Target, wrapping
 from haltgate._models.call import model_denial_error, rate_limit_delay, stopped_error, warn_once
-from haltgate._models.proxy import ModelStep, Proxy, find_proxy, no_proxy, proxy_route
+from haltgate._models.proxy import (
+    MAX_RATE_LIMIT_WAIT,
+    ModelStep,
+    Proxy,
+    find_proxy,
+    no_proxy,
+    proxy_route,
+)
 from haltgate._transport.client_logic import Steps, encode_json, parse_verdict, unavailable
 from haltgate._transport.http import Request
 from haltgate._transport.requests import not_metered
@@ -28,8 +34,6 @@ from haltgate.verdict import Denied, RunStopped, Unavailable
 T = TypeVar("T")
 
 DROPPED_HEADERS = (b"host", b"proxy-authorization")
-# An adapter's request waits this many seconds for a rate limit, as a provider's SDK would.
-_MAX_RATE_LIMIT_WAIT = 60.0
 is_exiting = threading.Event()
 """Set when the exit of the program ends its session, which can break the requests of daemon threads."""
 
@@ -38,7 +42,7 @@ class Exchange(ABC):
     """A request whose `Target` has been found. The abstract methods can return awaitables."""
 
     connect_errors: tuple[type[Exception], ...]
-    """The errors with which `send` fails if it cannot connect."""
+    """The errors with which `send` and `forward` fail if they cannot connect."""
     proxy: Proxy
 
     def __init__(self, target: Target, is_async: bool) -> None:
@@ -72,7 +76,11 @@ class Exchange(ABC):
         if self.target.is_other_service(body):
             return await resolved(self.forward())
         if call and self.target.is_for_call(body) and call._request_permit.acquire(blocking=False):
-            response = await resolved(self.forward())
+            try:
+                response = await resolved(self.forward())
+            except self.connect_errors:
+                call._request_permit.release()
+                raise
             if response.status >= 300:
                 call._request_permit.release()
             return response
@@ -166,7 +174,7 @@ class Exchange(ABC):
                 raise model_denial_error(verdict)
             session._pending_ids.discard(id)
             return self._retried.add(id)
-        if not (self.target.step and 0 < delay <= _MAX_RATE_LIMIT_WAIT - elapsed):
+        if not (self.target.step and 0 < delay <= MAX_RATE_LIMIT_WAIT - elapsed):
             raise denial
         yield delay
 
@@ -177,17 +185,20 @@ class Exchange(ABC):
 
 
 def _check_stopped(target: Target) -> Steps[None]:
-    """Raises `RunStopped` if the session is halted or has ended. Its own events may be late."""
+    """Raises `Denied` if a halt, the session's end or an outage has cut a request."""
     session = target.session
     reason = session.halted
     poll = Request("POST", "/v1/events/poll", body=encode_json({"sessions": [session.id]}))
-    with suppress(Unavailable):
+    try:
+        # The session's own events may be late.
         if not reason:
             events = yield from session._transport._cluster.send(poll, lambda body: body["events"])
             stops = (each["data"] for each in events if each["event"] in ("halt", "abort"))
             reason = next((each["reason"] for each in stops), None)
-    if reason:
-        error = stopped_error(reason)
+        error: Denied | None = stopped_error(reason) if reason else None
+    except Unavailable as outage:
+        error = outage if outage.reason == "daemon_unavailable" else None
+    if error:
         if target.step:
             target.step.denial = error
         raise error from None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import socket
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
@@ -73,12 +74,13 @@ def _find(connection: Any, method: str, url: str) -> Target | None:
 class _Exchange(Exchange):
     """Also serves as the connection's socket while the request is written."""
 
-    connect_errors = ()
-
     def __init__(self, target: Target, connection: Any, is_forwarded: bool) -> None:
         super().__init__(target, is_async=False)
         self._connection, self._is_forwarded = connection, is_forwarded
         self._socket, self._response_class = connection.sock, connection.response_class
+        self.connect_errors = ConnectionRefusedError, socket.gaierror
+        if errors := sys.modules.get("urllib3.exceptions"):
+            self.connect_errors += (errors.ConnectTimeoutError,)
         self._data = bytearray()
         self.sendall = self._data.extend
         is_set = isinstance(connection.timeout, int | float | None)

@@ -15,8 +15,9 @@ from typing import Any
 
 from haltgate._adapters.interception import assigned
 from haltgate._http.exchange import DROPPED_HEADERS, Exchange, complete, resolved, with_credentials
-from haltgate._http.target import Target, find, model_host, origin, seen_urls
-from haltgate._models.call import stopped_error, warn_once
+from haltgate._http.target import Target, find, model_host, origin, seen_urls, warn_about_mock
+from haltgate._models.call import stopped_error
+from haltgate._models.providers import BY_ID
 from haltgate._models.proxy import SDK_HEADER
 from haltgate._transport.requests import not_metered
 from haltgate.verdict import Denied
@@ -142,9 +143,13 @@ class _WrappedDenial(BaseException):
 
 @contextmanager
 def in_provider_sdk(client: Any, *_: Any, **__: Any) -> Iterator[None]:
-    """Surrounds the retry loop of a provider's SDK."""
+    """Surrounds the retry loop of a generated SDK, which may be for any kind of service."""
+    # The package of a provider has the provider's ID as its name.
+    owners = (BY_ID.get(base.__module__.partition(".")[0]) for base in type(client).__mro__)
+    has_only_models = any(each and not each.get("has_shared_hosts") for each in owners)
+    host = client.base_url.host if has_only_models else None
     try:
-        with assigned(model_host, client.base_url.host), assigned(_is_in_retry_loop, True):
+        with assigned(model_host, host), assigned(_is_in_retry_loop, True):
             yield
     except _WrappedDenial as wrapped:
         raise wrapped.args[0] from wrapped.args[0].__cause__
@@ -163,13 +168,7 @@ def sending(client: Any, request: Any, **_: Any) -> Iterator[None]:
         with assigned(seen_urls, seen):
             yield
         if not seen and (target := _unless_halted(request)):
-            if target.step:
-                target.step.is_mocked = True
-            warn_once(
-                f"a model request to {request.url.host} was NOT metered, because a mock or a custom "
-                "transport answered it; if it reached the provider, use the default transport or "
-                "session.model_call"
-            )
+            warn_about_mock(target.url, target.step)
     except Denied as denial:
         if _is_in_retry_loop.get():
             raise _WrappedDenial(denial) from None

@@ -3,7 +3,7 @@
 This module wraps the method through which each HTTP library sends its requests. It never imports a
 library, because that is slow. An import hook wraps the methods of one that is imported later.
 
-A redirect in the HTTP libraries covers every framework. Some providers' SDKs are wrapped too, but
+A redirect in the HTTP libraries covers every framework. The providers' SDKs are wrapped too, but
 only so that they do not retry and hide a denial.
 """
 
@@ -20,7 +20,6 @@ from typing import Any
 
 from haltgate._adapters.interception import intercept, is_intercepted
 from haltgate._http import for_http_client, for_httpx, for_lm15, target, unmetered
-from haltgate._models import tls
 from haltgate._models.providers import provider_with_id
 from haltgate._transport.requests import not_metered
 
@@ -33,8 +32,8 @@ def enable(providers: Mapping[str, str | None]) -> None:
 def _install() -> None:
     if _ImportHook not in sys.meta_path:
         sys.meta_path.insert(0, _ImportHook)
-    for name, patch in _PATCHES.items():
-        if sys.modules.get(name):
+    for name, module in sys.modules.copy().items():
+        if module is not None and (patch := _patch_for(name)):
             # This waits for another thread that is still importing the module.
             patch(import_module(name))
 
@@ -67,7 +66,7 @@ def check_providers(providers: object) -> None:
 def has_clients() -> bool:
     """Returns whether the program has imported a library whose requests are metered."""
     # Many programs import the standard library's clients without using them.
-    names = _PATCHES.keys() - {"ssl", "http.client"}
+    names = _PATCHES.keys() - {"http.client"}
     return target.named_providers is not None and any(name in sys.modules for name in names)
 
 
@@ -112,6 +111,12 @@ def _patch_httpcore(module: Any) -> None:
                 _intercept(cls, "create_connection", for_httpx.create_connection)
 
 
+def _patch_sdk(module: ModuleType) -> None:
+    for name in "SyncAPIClient", "AsyncAPIClient":
+        if (cls := getattr(module, name, None)) and hasattr(cls, "request"):
+            _intercept(cls, "request", _within(for_httpx.in_provider_sdk))
+
+
 def _patch_http_client(module: ModuleType) -> None:
     # While a recorder such as vcrpy is active, the module has another class under this name.
     for cls in object.__subclasses__():
@@ -147,12 +152,8 @@ def _patch_aiohttp(module: Any) -> None:
 
 _patch_httpx = _methods(_within(for_httpx.sending), "Client.send", "AsyncClient.send")
 _patch_lm15 = _methods(for_lm15.send, "StdlibTransport.stream", "StdlibAsyncTransport._do_stream")
-_patch_sdk = _methods(
-    _within(for_httpx.in_provider_sdk), "SyncAPIClient.request", "AsyncAPIClient.request"
-)
 # Patching a module again has no further effect.
 _PATCHES: dict[str, Callable[[ModuleType], None]] = {
-    "ssl": tls.record_settings,
     "httpcore": _patch_httpcore,
     "httpcore2": _patch_httpcore,
     "httpx._client": _patch_httpx,
@@ -166,11 +167,6 @@ _PATCHES: dict[str, Callable[[ModuleType], None]] = {
     "aiohttp.client": _patch_aiohttp,
     "lm15.transports": _patch_lm15,
     "dspy._vendor.lm15.transports": _patch_lm15,
-    "openai._base_client": _patch_sdk,
-    "anthropic._base_client": _patch_sdk,
-    "groq._base_client": _patch_sdk,
-    "cerebras.cloud.sdk._base_client": _patch_sdk,
-    "together._base_client": _patch_sdk,
     "websockets.client": _methods(unmetered.open_websocket, "ClientProtocol.__init__"),
     "websocket._core": _methods(unmetered.open_websocket_client, "WebSocket.connect"),
     "grpc._channel": _methods(unmetered.open_channel, "Channel.__init__"),
@@ -178,29 +174,34 @@ _PATCHES: dict[str, Callable[[ModuleType], None]] = {
 }
 
 
+def _patch_for(name: str) -> Callable[[ModuleType], None] | None:
+    # Most providers generate their SDKs with Stainless, which gives the module this name.
+    return _patch_sdk if name.endswith("._base_client") else _PATCHES.get(name)
+
+
 class _ImportHook:
-    """A finder that patches the modules in `_PATCHES` as soon as they have been executed."""
+    """A finder that patches modules as soon as they have been executed."""
 
     @classmethod
     def find_spec(cls, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        if name not in _PATCHES:
+        if not (patch := _patch_for(name)):
             return None
         # Other hooks of this kind also ask every finder, so only the later ones are asked here.
         for finder in sys.meta_path[sys.meta_path.index(cls) + 1 :]:
             if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
-                loader: Any = _PatchingLoader(spec.loader)
+                loader: Any = _PatchingLoader(spec.loader, patch)
                 spec.loader = loader
                 return spec
         return None
 
 
 class _PatchingLoader:
-    def __init__(self, loader: Any) -> None:
-        self._loader = loader
+    def __init__(self, loader: Any, patch: Callable[[ModuleType], None]) -> None:
+        self._loader, self._patch = loader, patch
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        _PATCHES[module.__name__](module)
+        self._patch(module)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import socket
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -83,7 +84,21 @@ def find(method: str, url: str, is_upgrade: bool = False) -> Target | None:
     # Only a configured proxy can have the provider's key, which a free request also needs.
     if session._transport._is_scripted or (route.is_free and session._transport._node_proxy):
         return None
+    # A mock of the socket would not recognize the redirected request, and would let it through.
+    if socket.socket.__module__.startswith(("httpretty.", "mocket.")):
+        warn_about_mock(url, step)
+        return None
     return Target(url, route, is_guess, session, subagent, id, step, call)
+
+
+def warn_about_mock(url: str, step: ModelStep | None) -> None:
+    if step:
+        step.is_mocked = True
+    warn_once(
+        f"a model request to {urlsplit(url).hostname} was NOT metered, because a mock or a custom "
+        "transport answered it; if it reached the provider, use the default transport or "
+        "session.model_call"
+    )
 
 
 def _find_route(

@@ -161,7 +161,7 @@ class ModelCall:
         if self._allowed and self._pid == os.getpid():
             self._abandon()
 
-    def _abandon(self, error: BaseException | None = None) -> None:
+    def _abandon(self) -> None:
         """Reports the call in the background, for callers that cannot wait."""
         # While the interpreter is finalizing, no thread can send a report or release a lock. The
         # cluster then charges the call when its hold expires.
@@ -170,7 +170,7 @@ class ModelCall:
         outbox = self._session._transport._outbox
         # Once the report is taken, other threads may finish the call and close the client.
         with outbox.preparing_outcome(allowed.session_id):
-            if report := self._take_report(error):
+            if report := self._take_report(None):
                 outbox.put(report)
 
     def _adopt_denial(self, denied: Denied) -> Steps[None]:

@@ -17,6 +17,8 @@ from haltgate._transport.client_logic import Steps, Wait, encode_json, unavailab
 from haltgate.verdict import Denied, Unavailable
 
 SDK_HEADER = "x-haltgate-sdk"
+MAX_RATE_LIMIT_WAIT = 60.0
+"""The seconds for which an adapter's step waits for a rate limit, as a provider's SDK would."""
 
 
 @dataclass

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import _ssl
 import hashlib
 import os
 import ssl
-import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +35,9 @@ def ca_path(trust: Any, directory: str | None) -> str | None:
 
 
 def _store(pem: bytes, directory: str) -> str:
+    # This module is slow to import.
+    import tempfile
+
     path = os.path.join(directory, f"{hashlib.sha256(pem).hexdigest()}.pem")
     if not os.path.exists(path):
         with tempfile.NamedTemporaryFile(dir=directory, delete=False) as file:
@@ -43,10 +46,13 @@ def _store(pem: bytes, directory: str) -> str:
     return path
 
 
-def record_settings(module: Any) -> None:
-    """Makes TLS contexts remember the two settings that cannot be read from them."""
-    # truststore and gevent replace the class with a subclass.
-    cls = next(base for base in module.SSLContext.__mro__ if base.__module__ == "ssl")
+def record_settings() -> None:
+    """Makes TLS contexts remember the two settings that cannot be read from them.
+
+    This runs when the package is imported, because a client exists before it is wrapped.
+    """
+    # truststore, gevent and mocks replace `ssl.SSLContext`.
+    cls: Any = next(each for each in _ssl._SSLContext.__subclasses__() if each.__module__ == "ssl")
     load_chain, load_locations = cls.load_cert_chain, cls.load_verify_locations
 
     def load_cert_chain(self: Any, *args: Any, **kwargs: Any) -> None:

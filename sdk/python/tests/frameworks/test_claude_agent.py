@@ -234,11 +234,11 @@ def test_reopened_session_is_charged(tmp_path: Path, client: Any, cluster: Any) 
         options = ClaudeAgentOptions(
             model=MODEL, tools=[], env=environment(str(tmp_path), server.url)
         )
-        async with ClaudeSDKClient(guard(options, session)) as client:
+        async with ClaudeSDKClient(guard(options, session)) as claude:
             for _ in range(2):
                 with session:
-                    await client.query("Hello.")
-                    async for _ in client.receive_response():
+                    await claude.query("Hello.")
+                    async for _ in claude.receive_response():
                         pass
                     counts[session.id] = len(charges(session, cluster))
 

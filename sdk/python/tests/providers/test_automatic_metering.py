@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
+import groq
 import httpx
 import pytest
 from support.model_server import ModelServer
@@ -78,3 +81,20 @@ with genai.Client(api_key="k", http_options={{"base_url": "{server.url}"}}) as c
 print(haltgate.current_session().state().calls)
 """
     assert subprocess.check_output([sys.executable, "-c", code]) == b"3\n"
+
+
+def test_sdk_of_an_unknown_provider_raises_the_denial(server: ModelServer, tmp_path: Path) -> None:
+    # Most providers' SDKs come from the same generator, so a renamed one stands for a new one.
+    shutil.copytree(Path(groq.__file__).parent, tmp_path / "newcomer")
+    code = f"""
+import haltgate
+haltgate.init(allowed_models=["other"])
+import newcomer
+client = newcomer.Client(api_key="k", base_url="{server.url}")
+try:
+    client.chat.completions.create(model="m", messages=[])
+except haltgate.Denied as denied:
+    print(denied.reason)
+"""
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path)
+    assert (output, server.requests) == (b"escalation:model_not_allowed\n", [])

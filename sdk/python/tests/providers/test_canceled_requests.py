@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 import subprocess
 import sys
 import threading
@@ -77,7 +78,6 @@ def test_canceled_request_costs_its_bill(
     async def main() -> None:
         async with haltgate.run(budget_usd=1) as run, with_one_connection(library) as client:
             await cancel_post(client, server)
-            await asyncio.to_thread(until, lambda: server.requests)
             assert spent(run) > LIMIT_COST
             gate.set()
             await asyncio.to_thread(until, lambda: spent(run) == server.bill.cost(*PRICES))
@@ -184,6 +184,34 @@ def test_synchronous_request_that_times_out_costs_its_bill(
     assert spent(run) > LIMIT_COST
     gate.set()
     until(lambda: spent(run) == server.bill.cost(*PRICES))
+
+
+@pytest.mark.parametrize("position", [20, -20])
+@pytest.mark.parametrize("library", [httpx, httpx2, requests, urllib])
+def test_request_that_times_out_within_the_response_costs_its_bill(
+    gate: threading.Event, library: Any, position: int
+) -> None:
+    def serve() -> None:
+        with listener.accept()[0] as tcp:
+            tcp.recv(1 << 16)
+            tcp.sendall(response[:position])
+            gate.wait()
+            tcp.sendall(response[position:])
+            until(lambda: spent(run) < LIMIT_COST)
+
+    body = b'{"choices": [], "usage": {"prompt_tokens": 400, "completion_tokens": 900}}'
+    head = b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n"
+    response = head % len(body) + body
+    with socket.create_server(("127.0.0.1", 0)) as listener, haltgate.run(budget_usd=1) as run:
+        threading.Thread(target=serve, daemon=True).start()
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}/v1/chat/completions"
+        with pytest.raises(Exception, match="timed out"):
+            if library is urllib:
+                urllib.request.urlopen(url, json.dumps(CHAT).encode(), timeout=TIMEOUT).read()
+            else:
+                library.post(url, json=CHAT, timeout=TIMEOUT)
+        gate.set()
+        until(lambda: spent(run) == Decimal("0.01"))
 
 
 def test_request_that_a_halt_cuts_costs_its_limit(server: ModelServer) -> None:

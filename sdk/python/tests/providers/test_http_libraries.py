@@ -321,6 +321,17 @@ def test_each_request_inside_a_model_call_counts_once(server: ModelServer, libra
     assert (spent(run), run.state().calls) == (bill(server, library), 2)
 
 
+@pytest.mark.parametrize("library", [name for name in POSTS if name != "botocore"])
+def test_retry_after_a_failed_connection_belongs_to_the_model_call(
+    server: ModelServer, library: str
+) -> None:
+    with haltgate.run() as run, run.model_call(LLAMA, input_tokens=900):
+        with pytest.raises(Exception, match="(?i)connect"):
+            POSTS[library]("http://127.0.0.1:1/v1/chat/completions", CHAT, id)
+        POSTS[library](GROQ, CHAT, id)
+    assert run.state().calls == 1
+
+
 def test_provider_can_be_named_for_another_url(server: ModelServer) -> None:
     client = openai.OpenAI(api_key="k", base_url="https://llm.example.com/other")
     with haltgate.run(budget_usd=1) as run:
@@ -387,12 +398,34 @@ def test_botocore_signs_the_lowered_limit(server: ModelServer, method: str) -> N
     assert spent(run, "0.05") == bill(server, "botocore")
     (sent,) = server.requests
     assert sent.body["max_tokens"] < 4000
+    check_signature(sent, "secret")
+
+
+@pytest.mark.parametrize("method", ["converse", "converse_stream"])
+def test_signature_with_a_key_that_the_proxy_lacks_stays_valid(
+    server: ModelServer, method: str
+) -> None:
+    keys = {"aws_access_key_id": "ROLE", "aws_secret_access_key": "other", "aws_session_token": "t"}
+    send = getattr(boto3.client("bedrock-runtime", "us-east-1", **keys), method)
+    model = f"arn:aws:bedrock:us-east-1:123456789012:inference-profile/{CLAUDE}"
+    with haltgate.run(budget_usd=1) as run:
+        response = send(
+            modelId=model,
+            messages=[{"role": "user", "content": [{"text": PROMPT}]}],
+            inferenceConfig={"maxTokens": 1000},
+        )
+        assert "rain" in str(list(response.get("stream", [response])))
+    assert spent(run) == bill(server, "botocore")
+    check_signature(server.requests[0], "other")
+
+
+def check_signature(sent: Any, secret: str) -> None:
     names = sent.headers["authorization"].split("SignedHeaders=")[1].split(",")[0].split(";")
     request = AWSRequest(
         "POST", f"https://{BEDROCK}{sent.path}", {n: sent.headers[n] for n in names}, sent.data
     )
     request.context["timestamp"] = sent.headers["x-amz-date"]
-    auth = SigV4Auth(Credentials("AKID", "secret"), "bedrock", "us-east-1")
+    auth = SigV4Auth(Credentials("AKID", secret), "bedrock", "us-east-1")
     signature = auth.signature(
         auth.string_to_sign(request, auth.canonical_request(request)), request
     )
@@ -449,6 +482,13 @@ def test_urllib3_and_http_client_are_metered(server: ModelServer) -> None:
         pool.request("POST", "https://llm.example.com/v1/messages", json={"to": "me"})
         pool.request("POST", "https://api.groq.com/a/chat/completions", json=CHAT)
     assert run.state().calls == 4
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2])
+def test_client_that_requires_http2_is_metered(server: ModelServer, library: Any) -> None:
+    with haltgate.run(budget_usd=1) as run, library.Client(http1=False, http2=True) as client:
+        assert "rain" in client.post(GROQ, json=CHAT).text
+    assert spent(run) == bill(server)
 
 
 def test_grpc_channel_to_a_provider_warns(caplog: pytest.LogCaptureFixture) -> None:

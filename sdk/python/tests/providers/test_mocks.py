@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import httpretty
 import httpx
 import httpx2
 import openai
@@ -21,6 +22,8 @@ import respx
 import vcr
 from aioresponses import aioresponses
 from botocore.stub import Stubber
+from mocket import Mocketizer
+from mocket.mockhttp import Entry
 from support.model_server import ModelServer
 from support.polling import until
 from test_http_libraries import CHAT, CLAUDE, GROQ, POSTS, bedrock, server
@@ -60,6 +63,18 @@ def test_mocks_of_requests(offline: None) -> None:
         with mock:
             mock.post(GROQ, json=REPLY)
             assert requests.post(GROQ, json=CHAT).json() == REPLY
+
+
+def test_mocks_of_sockets(server: ModelServer) -> None:
+    # By default, both libraries pass a request that they do not know to the real socket.
+    url = f"{server.openai_url}/chat/completions"
+    with httpretty.enabled():
+        httpretty.register_uri("POST", url, body="mocked")
+        assert requests.post(url, json=CHAT).text == "mocked"
+    with Mocketizer():
+        Entry.single_register("POST", url, body="mocked")
+        assert requests.post(url, json=CHAT).text == "mocked"
+    assert not server.requests
 
 
 def test_aioresponses(offline: None) -> None:

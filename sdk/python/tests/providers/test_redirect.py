@@ -8,9 +8,12 @@ import logging
 import multiprocessing
 import os
 import shutil
+import signal
 import socket
 import ssl
 import subprocess
+import sys
+import traceback
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -54,6 +57,12 @@ def remote(server: ModelServer, cluster: DevNode, monkeypatch: pytest.MonkeyPatc
     return cluster
 
 
+def kill(server: Any) -> None:
+    """Kills a private node or proxy, and leaves it to the SDK to notice."""
+    os.kill(server._process.pid, signal.SIGKILL)
+    os.waitid(os.P_PID, server._process.pid, os.WEXITED | os.WNOWAIT)
+
+
 @pytest.mark.parametrize("variable", ["HALTGATE_BIN", "HALTGATE_PROXY_URL"])
 def test_request_without_a_proxy_is_not_sent(
     server: ModelServer, remote: DevNode, monkeypatch: pytest.MonkeyPatch, variable: str
@@ -76,16 +85,13 @@ def test_private_proxy_is_shared_and_restarted(server: ModelServer, remote: DevN
         with haltgate.Haltgate.from_env().session() as other:
             other.wrap(openai.OpenAI(api_key="k")).chat.completions.create(**CHAT)
         (proxy,) = private_node._proxies.values()
-        proxy._process.kill()
-        os.waitid(os.P_PID, proxy._process.pid, os.WEXITED | os.WNOWAIT)
+        kill(proxy)
     assert (len(server.requests), haltgate.current_session().state().calls) == (4, 2)
 
 
 def test_dead_private_node_denies(server: ModelServer) -> None:
     haltgate.init()
-    assert runtime._node
-    runtime._node._process.kill()
-    runtime._node._process.wait()
+    kill(runtime._node)
     for post in POSTS.values():
         with pytest.raises(haltgate.Unavailable, match="node has exited"):
             post(GROQ, CHAT, id)
@@ -159,6 +165,16 @@ def test_halt_cuts_a_stream(server: ModelServer, library: str) -> None:
 
 
 @every_library
+def test_stream_that_is_cut_by_the_death_of_the_node_raises_unavailable(
+    server: ModelServer, library: str
+) -> None:
+    server.script = Reply("sun and rain " * 99, fault="stall", fault_after=20)
+    haltgate.init()
+    with pytest.raises(haltgate.Unavailable, match="node has exited"):
+        POSTS[library](GROQ, {**CHAT, "stream": True}, lambda _: kill(runtime._node))
+
+
+@every_library
 def test_callback_decides_each_request(server: ModelServer, library: str) -> None:
     answers = [False, True, True]
     haltgate.init(limits=NEEDS_APPROVAL, approvals=lambda _: answers.pop())
@@ -204,6 +220,46 @@ def test_program_sees_only_its_own_url(
     assert session.state().calls == 3
     for secret in find_proxy(session).address.path, "x-haltgate-sdk":
         assert secret not in f"{seen}{caplog.text}{[each.headers for each in server.requests]}"
+
+
+@every_library
+@pytest.mark.parametrize("is_local", [True, False])
+def test_secret_of_the_proxy_is_in_no_error_log_or_command_line(
+    server: ModelServer,
+    request: Any,
+    caplog: pytest.LogCaptureFixture,
+    library: str,
+    is_local: bool,
+) -> None:
+    def record_error(each: Any) -> None:
+        with pytest.raises(Exception) as caught:
+            POSTS[library](GROQ, {**CHAT, "stream": True}, each)
+            # Even without Haltgate, this library takes a broken stream for a complete one.
+            if library == "urllib":
+                raise EOFError
+        error: BaseException | None = caught.value
+        # Error trackers also show the exceptions that a traceback suppresses.
+        while error:
+            seen.extend([repr(error), *traceback.format_exception(error)])
+            error = error.__cause__ or error.__context__
+
+    if not is_local:
+        request.getfixturevalue("remote")
+    caplog.set_level(logging.DEBUG)
+    haltgate.init()
+    secret = find_proxy(haltgate.current_session()).address.path.strip("/")
+    proxy: Any = runtime._node or next(iter(private_node._proxies.values()))
+    command = ["ps", "-ww", "-o", "args", "-p", str(proxy._process.pid)]
+    seen = [subprocess.check_output(command, text=True), str(os.environ)]
+    with haltgate.run(allowed_models=["other"]):
+        record_error(id)
+    server.script = Reply("sun and rain " * 99, fault="disconnect", fault_after=20)
+    record_error(id)
+    server.script = Reply("sun and rain " * 99, fault="stall", fault_after=20)
+    record_error(lambda _: kill(proxy))
+    if is_local:
+        record_error(id)
+    assert len(secret) >= 16 and secret not in f"{seen}{caplog.text}"
 
 
 def test_own_proxy_and_ca_of_a_client_apply(
@@ -255,6 +311,19 @@ def test_unsupported_connection_settings_are_refused(server: ModelServer) -> Non
     for client in clients:
         with pytest.raises(haltgate.Denied, match="(certificate|Unix socket|SOCKS).*model_call"):
             client.post(GROQ, json=CHAT)
+    assert not server.tunnels
+
+
+def test_certificate_that_was_loaded_before_init_is_noticed(server: ModelServer) -> None:
+    program = f"""
+import ssl, haltgate, httpx
+context = ssl.create_default_context()
+context.load_cert_chain("{Path(server.ca).with_name("server.pem")}")
+haltgate.init()
+httpx.post({GROQ!r}, json={CHAT}, verify=context)
+"""
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, check=False)
+    assert b"cannot meter a request with a client certificate" in result.stderr
     assert not server.tunnels
 
 
