@@ -20,6 +20,7 @@ pytestmark = pytest.mark.suite("honest-programs", environment="providers")
 CONCURRENT_RUNS = 6
 CASES = [(name, mode) for name, workload in WORKLOADS.items() for mode in workload.modes]
 QUICK = "everyday_calls", "thread_pool", "process_pool", "stop_button", "ctrl_c", "provider_429_500"
+QUICK_CASES = [*(case for case in CASES if case[0] in QUICK), ("ctrl_c", "proxy")]
 
 
 class ExpectedFailure(NamedTuple):
@@ -65,7 +66,7 @@ def test_program_is_unharmed(timed: Comparison, name: str, mode: str) -> None:
 
 
 @pytest.mark.suite("honest-programs-quick", environment="providers")
-@pytest.mark.parametrize(("name", "mode"), [case for case in CASES if case[0] in QUICK])
+@pytest.mark.parametrize(("name", "mode"), QUICK_CASES)
 def test_program_is_unharmed_without_delays(untimed: Comparison, name: str, mode: str) -> None:
     untimed.check(name, mode)
 
