@@ -27,13 +27,7 @@ const ask = async () => (await agent.generate("Suggest a name.")).text;
 `;
 const AXIOS = `
 import axios from "axios";
-import http from "node:http";
-const tunnel = http.createServer().on("connect", (_, socket) => {
-  socket.write("HTTP/1.1 200 OK\\r\\n\\r\\n");
-  socket.unref().pipe(connect(server.port, server.hostname).unref()).pipe(socket);
-});
-await new Promise((resolve) => tunnel.listen(0, "127.0.0.1", resolve).unref());
-const proxy = { protocol: "http", host: "127.0.0.1", port: tunnel.address().port };
+const proxy = { protocol: "http", host: server.hostname, port: server.port };
 const [url, body] = ["http://api.openai.com/v1/chat/completions", { model: "gpt-4o", messages: [] }];
 const ask = async () => (await axios.post(url, body, { proxy })).data.choices[0].message.content;
 `;
