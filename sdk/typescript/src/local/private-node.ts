@@ -135,7 +135,8 @@ export class PrivateServer {
     }
     this.#isServing = true;
     const child = this.#child;
-    for (const pipe of [child.stdin, child.stdout, child.stderr]) (pipe as Socket).unref();
+    // On Bun, standard input is not a socket.
+    for (const pipe of [child.stdin, child.stdout, child.stderr]) (pipe as Socket).unref?.();
     child.unref();
     const { url, api_key: apiKey, admin_env: adminEnv } = announcement;
     const proxy = { url: announcement.proxy_url, directory: announcement.directory };

@@ -112,7 +112,7 @@ describe("a client of a cluster", () => {
         baseURL: `${fixture.url}/v1`,
         proxy,
       });
-      const rest = proxy ? ["A good name.", "0.5"] : ["proxy_unavailable", "0.75"];
+      const rest = proxy ? ["A good name.", "0.50"] : ["proxy_unavailable", "0.75"];
       const response = await fetch(`http://127.0.0.1:${JSON.parse(value).port}`, {
         method: "POST",
         body,
