@@ -66,7 +66,7 @@ def company_proxy(url: str, directory: Path, upstream: str) -> ProxyProcess:
     options = [f"--dir={directory}", "--name=llm", "--host=127.0.0.1", "--force"]
     subprocess.check_output([BINARY, "access", "pki", "issue", "org/acme/proxy/llm", *options])
     cert, key = f"{directory}/llm.crt", f"{directory}/llm.key"
-    settings = f'trust_hooks = true\ntls = {{ cert = "{cert}", key = "{key}" }}\n'
+    settings = f'tls = {{ cert = "{cert}", key = "{key}" }}\n'
     return ProxyProcess(
         url,
         directory / "ca.crt",

@@ -193,6 +193,8 @@ haltgate_decision::string_enum! {
         3 Aborted "aborted",
         /// The tool started, and the agent cannot tell whether it had its effect.
         4 Unknown "unknown",
+        /// A second check of the same call has replaced this one. An agent cannot report this.
+        5 TakenOver "taken_over",
     }
 }
 

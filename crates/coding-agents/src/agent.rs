@@ -248,12 +248,6 @@ pub trait CodingAgent: Sync {
         None
     }
 
-    /// Returns whether a variable, or further settings that the arguments select, could turn off the
-    /// hooks. Only an agent with [`Self::model_settings`] needs to know.
-    fn may_skip_hooks(&self, _arguments: &[OsString]) -> bool {
-        true
-    }
-
     /// Returns the flag that runs untrusted hooks. It is looked up in every agent's arguments.
     fn trust_bypass_flag(&self) -> Option<&'static str> {
         None

@@ -184,16 +184,25 @@ impl Event {
         if context.session_key.is_empty() {
             return Err(ValidationError::new("session_id", "must not be empty").into());
         }
-        let register = proto::RegisterRequest {
-            session_key: context.session_key.clone(),
-            framework: context.framework.to_owned(),
-            ..proto::RegisterRequest::default()
-        };
         let request = proto::PreExecRequest {
-            session_id: client.call(register).await?.session_id,
+            session_id: client.call(self.registration(context)).await?.session_id,
             ..self.request(context)
         };
         haltgate_http_api::decide(client, wait, request).await
+    }
+
+    /// Returns the request that opens or resumes the session.
+    pub fn registration(&self, context: &CallContext) -> proto::RegisterRequest {
+        proto::RegisterRequest {
+            session_key: context.session_key.clone(),
+            framework: context.framework.to_owned(),
+            // The session of `haltgate run` has the directory of that command.
+            project_dir: match context.session_key == self.session_id {
+                true => context.project_dir.clone(),
+                false => String::new(),
+            },
+            ..proto::RegisterRequest::default()
+        }
     }
 
     fn request(&self, context: &CallContext) -> proto::PreExecRequest {
@@ -202,6 +211,7 @@ impl Event {
             request_id: context.request_id.clone(),
             attempt: context.attempt.clone(),
             tool_name: self.tool_name.clone(),
+            tool_call_id: self.tool_use_id.clone(),
             params_json: params.map_or_else(Vec::new, |input| input.get().into()),
             follow_approval: context.follow_approval,
             subagent: self.subagent(),

@@ -12,7 +12,7 @@ use haltgate_terminal::{FileError, file_error};
 use tempfile::TempDir;
 
 pub use self::atomic_file::AtomicFile;
-pub use self::process_files::{ProcessFile, ancestors, command_line, open_if_locked, process_tree};
+pub use self::process_files::{ProcessFile, ancestors, open_if_locked, process_tree};
 pub use self::runtime_dir::RuntimeDir;
 
 /// Creates a directory that only its owner can access. An existing directory is left unchanged.

@@ -110,6 +110,7 @@ pub fn register(
             .text(&message.runtime)
             .text(&version.to_string())
             .pairs(&message.metadata)
+            .optional_text("project_dir", &message.project_dir)
             .optional_text("attribution", &attribution.to_string());
         // The remaining fields are part of the fingerprint only if they are set.
         if let Some(key) = &session_key {
@@ -135,6 +136,7 @@ pub fn register(
         shared_session: message.shared_session,
         limits: limits.map(Box::new),
         software,
+        project_dir: optional_directory("project_dir", &message.project_dir)?.map(str::to_owned),
         attribution: attribution.into_stored(),
     };
     Ok((command, version))
@@ -267,6 +269,17 @@ pub fn pre_exec(
         attempt: optional("attempt", &message.attempt, AttemptToken::parse)?,
         follow_approval: message.follow_approval,
         enclosing: enclosing_sessions(&message.enclosing_sessions)?,
+        recipient: optional(
+            "recipient_session_id",
+            &message.recipient_session_id,
+            SessionId::parse,
+        )?
+        .filter(|_| model_call.is_none()),
+        tool_call_id: (!message.tool_call_id.is_empty()).then(|| {
+            Digest::sha256(message.tool_call_id.as_bytes())
+                .leading_numbers()
+                .0
+        }),
         model: optional_name("model", &message.model)?,
         tokens: (message.estimated_tokens > 0).then_some(message.estimated_tokens),
         model_call,
@@ -502,7 +515,7 @@ pub fn session_id(text: &str) -> Result<SessionId, ValidationError> {
     id("session_id", SessionId::parse(text))
 }
 
-/// Builds the response to a Register request. The caller must fill in `has_personal_key`.
+/// Builds the response to a Register request.
 pub fn register_response(
     register: &Register,
     registered: &Registered,
@@ -517,7 +530,6 @@ pub fn register_response(
         daemon_time_ns: nanoseconds(registered.position.time),
         organization_id: register.organization.to_string(),
         proxy: register.by.proxy.clone().unwrap_or_default(),
-        has_personal_key: false,
     }
 }
 

@@ -1,8 +1,6 @@
-//! The allowances and the lists of fields that the proxy and the SDKs share.
+//! The allowances and the lists of fields with which requests and responses are estimated.
 //!
 //! An *allowance* is the number of tokens that is assumed for input or output of unknown size.
-//! After a change, run `scripts/generate/sdk-data`, which copies these values to the SDKs. It reads
-//! only literals.
 
 // Input.
 
@@ -31,13 +29,6 @@ pub const VIDEO: u64 = 60_000;
 pub const AUDIO_BYTES_PER_TOKEN: u64 = 2_000;
 /// Encrypted reasoning is billed as the text that it contains, which base64 has made longer.
 pub const ENCRYPTED_BYTES_PER_TOKEN: u64 = 5;
-/// A space and a word of four letters are estimated as one token. The SDKs' adapters derive the
-/// worst case of a prompt from this, because they do not see its bytes.
-#[expect(
-    dead_code,
-    reason = "only the constants that are generated for the SDKs need it"
-)]
-pub const BYTES_PER_ESTIMATED_TOKEN: u64 = 5;
 /// The members that lead to the parts of a message. Elsewhere, such as in a schema or in the
 /// arguments of a call, the model reads an object as text even if it looks like an image.
 pub const CONTENT_KEYS: [&str; 19] = [

@@ -112,7 +112,7 @@ pub fn evaluate_call<R: Rows>(
     let arguments = (&tags, input.params.as_ref());
     let surroundings = Surroundings {
         cwd: input.cwd,
-        project_dir: input.project_dir,
+        project_dir: input.project_dir.or(session.project_dir_of(call)),
         machine_facts: input.machine_facts.as_deref(),
         protected_paths: &protected.paths,
         protected_ports: &protected.ports,
@@ -136,6 +136,7 @@ pub fn new_session(organization: &OrganizationId, agent: &AgentId) -> Register {
         shared_session: false,
         limits: None,
         software: None,
+        project_dir: None,
         attribution: None,
     }
 }

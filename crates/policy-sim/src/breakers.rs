@@ -90,22 +90,8 @@ pub(crate) fn outcome_report(
     result: Option<Digest>,
 ) -> PostExec {
     PostExec {
-        by: Principal::cluster_wide(""),
-        session,
-        call_number: number,
-        actual: None,
         success: !failed,
-        error_signal: false,
-        partial: false,
-        request: None,
-        tokens_in: 0,
-        tokens_out: 0,
-        model: None,
         result,
-        call: None,
-        labels: None,
-        usage: None,
-        execution: Execution::Completed,
-        attempt: None,
+        ..PostExec::new(Principal::cluster_wide(""), session, number, Execution::Completed)
     }
 }

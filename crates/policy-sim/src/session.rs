@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use haltgate_audit::facts::{DecisionInputs, Map as _, Usage};
+use haltgate_audit::facts::{DecisionInputs, Execution, Map as _, Usage};
 use haltgate_audit::{Detail, Entry};
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{AgentId, Digest, GuardId, OrganizationId, Rule, SessionId, SessionKey, Verdict};
@@ -158,6 +158,8 @@ impl PastSession {
         };
         let number = entry.call_number;
         self.has_history &= usage.execution.is_none() || !self.running.contains(&number);
+        // The log has two verdicts for such a call, which the session has counted once.
+        self.has_counters &= usage.execution != Some(Execution::TakenOver);
         if let Some(success) = usage.success
             && self.running.remove(&number)
         {

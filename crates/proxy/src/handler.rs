@@ -33,6 +33,8 @@ use crate::state::State;
 use crate::telemetry::metrics::Labels;
 use crate::token_exchange;
 
+/// The header with the URL of a private proxy, for a client whose base URL must not have the secret.
+pub const PROXY_URL_HEADER: &str = "x-haltgate-proxy-url";
 /// How long `/readyz` waits for a node. It covers a new connection to another region.
 const READY_TIMEOUT: Duration = Duration::from_millis(2_500);
 const OTHER_CREDENTIAL_WARNING: &str = "the limits of the program's own session do not apply to its model \
@@ -360,9 +362,11 @@ async fn route<'h>(
     let has_prefix = state.is_private() || path_key.is_some();
     let path = if has_prefix { rest } else { head.uri.path() };
     reply.family = target::client_family(&state.config.upstreams, path, &head.headers);
+    let proxy_url = head.headers.get(PROXY_URL_HEADER).filter(|_| prefix == "-");
+    let presented = proxy_url.and_then(|url| url.to_str().ok()?.rsplit('/').next());
     if state
         .path_secret
-        .is_some_and(|secret| secret != Digest::sha256(prefix.as_bytes()))
+        .is_some_and(|secret| secret != Digest::sha256(presented.unwrap_or(prefix).as_bytes()))
     {
         let message =
             "This Haltgate proxy serves only one run. Use the base URL that `haltgate run` has set.";

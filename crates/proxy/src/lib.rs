@@ -31,6 +31,7 @@ mod token_exchange;
 pub use cluster::sessions::{Delegation, SingleRun};
 pub use config::{Config, Secret, StartError, TlsFiles, Traces, Upstream, is_request_pattern};
 pub use failure::counted_reason;
+pub use handler::PROXY_URL_HEADER;
 pub use interception::is_intercepted;
 pub use relay::Relay;
 pub use sdk_upstreams::{PROXY_URL_VARIABLE, provider_behind_run};

@@ -116,7 +116,7 @@ impl<'a> ModelCall<'a> {
     async fn serve(
         &mut self,
         endpoint: Endpoint,
-        session: Arc<Session>,
+        mut session: Arc<Session>,
         (head, mut body): (Parts, RequestBody),
     ) -> Result<(), Failure> {
         let organization = Arc::clone(&session.organization);
@@ -126,22 +126,29 @@ impl<'a> ModelCall<'a> {
         if isolates_objects {
             organization.check_stored_objects(&upstream.name, &request.stored_objects)?;
         }
+        let provider = request.provider.price_provider();
+        for model in &request.other_models {
+            let mut checked =
+                verdicts::check_model(&session.client, &session.id, model, provider, &self.tags).await;
+            if checked.as_ref().is_err_and(Failure::needs_registration) {
+                session = Box::pin(self.state.sessions.get(self.caller, Some(&session))).await?;
+                checked =
+                    verdicts::check_model(&session.client, &session.id, model, provider, &self.tags).await;
+            }
+            checked?;
+        }
         let hold = Box::pin(self.reserve(session, &mut request)).await?;
         // Under `haltgate run`, the hold is in the run's session, but the SDK's must also allow the model.
-        let sdk_session = self
+        if let Some(id) = self
             .caller
             .sdk_session
-            .iter()
-            .filter(|id| **id != hold.session.id);
-        let checks = request.other_models.iter().map(|model| (&hold.session.id, model));
-        for (id, model) in Vec::from_iter(checks.chain(sdk_session.map(|id| (id, &request.model)))) {
-            let provider = request.provider.price_provider();
-            if let Err(failure) =
-                verdicts::check_model(&hold.session.client, id, model, provider, self.tags.clone()).await
-            {
-                self.release(&hold).await;
-                return Err(failure);
-            }
+            .as_ref()
+            .filter(|id| **id != hold.session.id)
+            && let Err(failure) =
+                verdicts::check_model(&hold.session.client, id, &request.model, provider, &self.tags).await
+        {
+            self.release(&hold).await;
+            return Err(failure);
         }
         for &warning in &request.warnings {
             self.warn_once(warning);
@@ -642,11 +649,15 @@ impl<'a> ModelCall<'a> {
             delivered: &self.state.delivered_calls,
             reporter: &self.state.reporter,
             session,
+            recipient: match &self.caller.sdk_session {
+                Some(id) => id,
+                None if self.caller.run.is_some() || self.state.is_single_run => &session.id,
+                None => "",
+            },
             enclosing_sessions: &self.caller.enclosing_sessions,
             subagent: &self.caller.subagent,
             tags: self.tags.clone(),
             conversation: self.conversation.clone(),
-            project_dir: &self.state.project_dir,
         }
     }
 }

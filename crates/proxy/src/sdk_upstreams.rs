@@ -50,13 +50,14 @@ impl SdkUpstreams {
         let named = sdk.provider.as_deref().and_then(Provider::from_id);
         let url = origin.origin().ascii_serialization() + path;
         let known = named.or(of_host).or_else(|| provider_behind_run(&url));
+        let endpoint = path.trim_end_matches('/');
         let mut route = known
             .unwrap_or(Provider::from_family(Family::OpenAi))
-            .route(method, path);
+            .route(method, endpoint);
         if of_host.is_none_or(|own| named.is_some() || own.has_shared_hosts)
             && !matches!(route.kind, RouteKind::Metered(_))
         {
-            route = Provider::route_by_suffix(known, method, path);
+            route = Provider::route_by_suffix(known, method, endpoint);
         }
         let provider = known.unwrap_or(Provider::from_family(route.family));
         let forwarder = self.forwarder(sdk, origin, provider).await?;

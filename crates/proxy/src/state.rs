@@ -37,8 +37,6 @@ pub struct State {
     pub path_secret: Option<Digest>,
     pub is_single_run: bool,
     pub sdk_upstreams: SdkUpstreams,
-    /// The project directory of a single run, or empty.
-    pub project_dir: String,
     pub delegation: Option<Delegation>,
     pub interceptor: Option<Interceptor>,
     /// The relay of a single run, and the run's session key.
@@ -103,10 +101,6 @@ impl State {
                     .flat_map(|run| run.fixed_prices.clone())
                     .collect(),
             ),
-            project_dir: single_run
-                .as_ref()
-                .map(|run| run.project_dir.clone())
-                .unwrap_or_default(),
             delegation: single_run.as_ref().and_then(|run| run.delegation.clone()),
             relay: single_run
                 .as_ref()

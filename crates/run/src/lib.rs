@@ -115,6 +115,7 @@ pub async fn run(options: Options) -> Result<(), CliError> {
         // The arguments are not recorded, because they can contain a prompt or a key.
         metadata: [("program".to_owned(), program_name(&options.command))].into(),
         limits: Some(limits),
+        project_dir: dir.to_str().unwrap_or_default().to_owned(),
         ..sp::RegisterRequest::default()
     };
 

@@ -140,7 +140,6 @@ async fn start_for_run(settings: RunSettings) -> Result<Proxy, CliError> {
     let dir = std::env::current_dir().unwrap_or_default();
     let run = SingleRun {
         registration: prost::Message::decode(&*settings.registration).map_err(CliError::usage)?,
-        project_dir: dir.to_str().unwrap_or_default().to_owned(),
         delegation: settings
             .record
             .map(|record| single_evaluation::delegation(record, dir)),

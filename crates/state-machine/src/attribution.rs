@@ -13,6 +13,11 @@ use crate::row::Session;
 use crate::row::call::CallAttribution;
 
 impl Session {
+    /// Returns the project directory of a call that does not name one.
+    pub fn project_dir_of(&self, call: &PreExec) -> Option<&str> {
+        self.project_dir.as_deref().filter(|_| call.recipient.is_some())
+    }
+
     /// Returns the attribution of a call in this session. The credential's tags take precedence
     /// over the session's, and those over the call's.
     pub fn attribution_of(&self, call: Option<&PreExec>) -> Cow<'_, Attribution> {

@@ -342,6 +342,8 @@ haltgate_decision::stored! {
         11 limits: Option<Box<Guard>>,
         /// The session's team and user, and the tags that the caller supplies for it.
         12 attribution: Option<Box<Attribution>>,
+        /// The new [project directory](crate::row::Session::project_dir) of the session.
+        13 project_dir: Option<String>,
     }
 
     /// Opens a child session with a part of its parent's rights.
@@ -434,6 +436,10 @@ haltgate_decision::stored! {
         25 attribution: Option<Box<Attribution>>,
         /// Other sessions whose run budgets also pay for the call.
         30 enclosing: Option<Vec<SessionId>>,
+        /// The session to which a proxy delivers the call, and in which it can be taken over.
+        31 recipient: Option<SessionId>,
+        /// A fingerprint of the model provider's ID for the call.
+        32 tool_call_id: Option<u64>,
     }
 
     /// A request to a language model. The output limits apply to each candidate, and are in
@@ -513,6 +519,8 @@ impl PreExec {
             subagent: None,
             conversation: None,
             enclosing: None,
+            recipient: None,
+            tool_call_id: None,
             appears_read_only: None,
             follow_approval: false,
             model: None,
@@ -1257,6 +1265,29 @@ impl EraseArguments {
 }
 
 impl PostExec {
+    /// Returns a final report without a cost, usage, result or success.
+    pub const fn new(by: Principal, session: SessionId, call_number: u64, execution: Execution) -> Self {
+        Self {
+            by,
+            session,
+            call_number,
+            actual: None,
+            success: false,
+            error_signal: false,
+            partial: false,
+            request: None,
+            tokens_in: 0,
+            tokens_out: 0,
+            model: None,
+            result: None,
+            call: None,
+            labels: None,
+            usage: None,
+            execution,
+            attempt: None,
+        }
+    }
+
     /// Returns the token counts of the report.
     pub fn tokens(&self) -> Tokens {
         let count = |count: fn(&Usage) -> u64| self.usage.as_ref().map_or(0, count);

@@ -375,7 +375,7 @@ pub fn find_by_session_key<R: Rows>(
     };
     if session.status == SessionStatus::Stale
         || register.guard.is_some() && register.guard != session.guard
-        || session_lookup::changes_attribution(register, &session)
+        || session_lookup::changes_session(register, &session)
         || session_lookup::becomes_shared(rows, register, &session)?
         || !session_lookup::new_limits(rows, register)?.is_ok_and(|layers| layers.is_empty())
     {

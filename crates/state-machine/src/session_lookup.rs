@@ -50,10 +50,12 @@ pub(crate) fn run_id(rows: &(impl Rows + ?Sized), register: &Register) -> Result
     }))
 }
 
-/// Returns whether a registration gives an open session new tags, or the new team of its user.
-pub(crate) fn changes_attribution(register: &Register, session: &Session) -> bool {
-    changes_tags(register, session)
-        || register.attribution().team.as_ref() != session.team() && session.ended_at.is_none()
+/// Returns whether a registration gives an open session new tags, a new project directory, or the new
+/// team of its user.
+pub(crate) fn changes_session(register: &Register, session: &Session) -> bool {
+    let has_new_project = register.project_dir.is_some() && register.project_dir != session.project_dir;
+    let has_new_team = register.attribution().team.as_ref() != session.team();
+    changes_tags(register, session) || (has_new_project || has_new_team) && session.ended_at.is_none()
 }
 
 /// Returns whether a registration replaces the tags of an open session.

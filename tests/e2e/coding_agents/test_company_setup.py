@@ -5,8 +5,11 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
+import threading
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -15,7 +18,7 @@ from support.coding_agents import AGENTS, Agent
 from support.developer import Developer, company_proxy
 from support.issuer import IssuerCluster, MockIssuer
 from support.local_user import REPLY, python
-from support.model_server import ModelRequest, ModelServer, Reply
+from support.model_server import ModelRequest, ModelServer, Reply, ToolCall
 from support.paths import BINARY
 from support.polling import until
 from support.proxy_process import PROVIDER_KEY, ProxyProcess, model_request
@@ -90,7 +93,6 @@ def test_agent_has_no_role_and_is_blocked_after_logout(
     file = developer.home / ".claude/settings.json"
     settings = json.loads(file.read_text())
     key = developer.run("sh", "-c", settings["apiKeyHelper"]).stdout.strip()
-    assert "~hooks" not in key, "only the agent itself may claim its hooks"
     assert company.call(key).status == 200
     assert company.request("/v1/admin/budgets/list", {}, token=key).status in (401, 403)
 
@@ -144,7 +146,11 @@ def test_managed_files_have_nothing_personal(developer: Developer, company: Issu
 def test_real_agent_uses_one_session_without_a_provider_key(
     developer: Developer, company: IssuerCluster, model: ModelServer, agent: Agent, commands: str
 ) -> None:
-    calls = [agent.shell("touch allowed"), agent.shell("touch denied; haltgate whoami")]
+    calls = [
+        agent.create(developer.project / "created"),
+        agent.shell("touch allowed"),
+        agent.shell("touch denied; haltgate whoami"),
+    ]
 
     def script(request: ModelRequest) -> Reply | str:
         return Reply(tool_calls=[calls.pop(0)]) if request.tools and calls else "Done."
@@ -162,13 +168,14 @@ def test_real_agent_uses_one_session_without_a_provider_key(
     if commands == "managed":
         command = [*with_managed_files(developer, agent), *command]
 
-    before = tool_verdicts(company)
+    before = tool_calls(company)
     result = developer.run(*command)
     assert "Done." in result.stdout, result.stderr
+    assert (developer.project / "created").exists()
     assert (developer.project / "allowed").exists()
     assert not (developer.project / "denied").exists()
     assert until(developer.runs_with_calls) == 1
-    assert tool_verdicts(company) == before + 2
+    assert tool_calls(company) == before + 3
 
 
 @pytest.mark.suite("coding-agents")
@@ -187,29 +194,62 @@ def test_proxy_checks_the_calls_of_an_agent_whose_hooks_are_off(
     model.script = lambda request: "Done." if request.tool_results else Reply(tool_calls=[call])
     developer.env["CODEX_CA_CERTIFICATE"] = company.ca
     developer.haltgate("setup", agent.name)
-    before = tool_verdicts(company)
+    before = tool_calls(company)
     developer.run(*agent.command, "Do the task.", option)
-    assert tool_verdicts(company) > before
+    assert tool_calls(company) > before
 
 
-def test_only_a_personal_key_can_claim_hooks(
+def test_proxy_and_hook_count_and_approve_a_call_once(
     developer: Developer, company: IssuerCluster, model: ModelServer
 ) -> None:
-    model.script = Reply(tool_calls=[AGENTS[0].shell("haltgate whoami")])
-    key = developer.haltgate("hook", "codex", "--print-key", f"--login={company.url}").strip()
-    tagged = audit_log(company).count(b"haltgate_hooks")
-    trust = "trust_hooks = true"
-    for settings, credential, is_checked in [
-        (trust, f"{key}~hooks", False),
-        (trust, key, True),
-        (trust, f"{key}~hooks~Bash", True),
-        (trust, f"{company.api_key}~hooks", True),
-        ("", f"{key}~hooks", True),
-    ]:
-        with ProxyProcess(company.url, company.ca, model.url, settings) as proxy:
-            status, body = proxy.send(credential, *model_request("chat"), uuid.uuid4().hex)
-        assert (status, "haltgate.command" in body) == (200, is_checked), body
-    assert audit_log(company).count(b"haltgate_hooks") > tagged
+    developer.haltgate("setup", "claude-code")
+    settings = json.loads((developer.home / ".claude/settings.json").read_text())
+    key = developer.run("sh", "-c", settings["apiKeyHelper"]).stdout.strip()
+    session = uuid.uuid4().hex
+
+    def hook(name: str, **fields: object) -> None:
+        event = {"hook_event_name": name, "session_id": session, "cwd": str(developer.project)}
+        command = settings["hooks"][name][0]["hooks"][0]["command"]
+        result = developer.run("sh", "-c", command, stdin=json.dumps(event | fields))
+        assert result.returncode == 0, result.stderr
+
+    hook("SessionStart")
+    before = tool_calls(company)
+    with ProxyProcess(company.url, company.ca, model.url) as proxy, approver(company) as approved:
+        # The proxy must know the project's directory, or it would also ask about the first file.
+        for directory in developer.project, Path("/srv/elsewhere"):
+            arguments = {"file_path": f"{directory}/a.txt", "old_string": "a", "new_string": "b"}
+            model.script = Reply(tool_calls=[ToolCall("Edit", arguments)])
+            _, body = proxy.send(key, *model_request("messages"), session)
+            call = json.loads(body)["content"][-1]
+            with_default = call["input"] | {"replace_all": False}
+            hook("PreToolUse", tool_name="Edit", tool_input=with_default, tool_use_id=call["id"])
+        assert len(approved) == 1
+        assert tool_calls(company) == before + 2
+
+        model.script = Reply(tool_calls=[AGENTS[0].shell("haltgate whoami")])
+        assert "haltgate.command" in proxy.send(key, *model_request("chat"), session)[1]
+        assert proxy.send(f"{key}~hooks", *model_request("chat"), session)[0] == 401
+
+
+@contextmanager
+def approver(cluster: IssuerCluster) -> Iterator[list[str]]:
+    """Approves every request in the background, and provides their IDs."""
+    approved, done = [], threading.Event()
+
+    def approve() -> None:
+        while not done.wait(0.2):
+            for id in cluster.pending_approvals():
+                approved.append(id)
+                cluster.cli("approvals", "approve", id, user="approver")
+
+    with ThreadPoolExecutor() as pool:
+        approving = pool.submit(approve)
+        try:
+            yield approved
+        finally:
+            done.set()
+        approving.result()
 
 
 def audit_log(cluster: IssuerCluster) -> bytes:
@@ -217,9 +257,12 @@ def audit_log(cluster: IssuerCluster) -> bytes:
     return subprocess.check_output(command, env=cluster.local.credentials("admin"))
 
 
-def tool_verdicts(cluster: IssuerCluster) -> int:
-    entries = (json.loads(line)["entry"] for line in audit_log(cluster).splitlines())
-    return sum(each["kind"] == "verdict" and "(model)" not in each["tool_name"] for each in entries)
+def tool_calls(cluster: IssuerCluster) -> int:
+    """Counts the tool calls that have a final verdict, without those that were taken over."""
+    entries = [json.loads(line)["entry"] for line in audit_log(cluster).splitlines()]
+    verdicts = (each for each in entries if each["kind"] == "verdict" and each["verdict"] != "HITL")
+    taken_over = sum(each.get("reason") == "taken_over" for each in entries)
+    return sum("(model)" not in each["tool_name"] for each in verdicts) - taken_over
 
 
 def with_managed_files(developer: Developer, agent: Agent) -> list[str]:

@@ -294,7 +294,14 @@ def test_providers_in_the_files_of_codex_and_opencode_become_upstreams(user: Use
             "options": {"baseURL": "{env:SERVER}/opencode/v1",},
         }},
     }""")
-    codex = "os.environ['OPENAI_BASE_URL'] = sys.argv[-2].split('mine.base_url=')[1].strip('\"')"
+    codex = """
+assert os.environ["HALTGATE_PROXY_URL"].split("/")[-1] not in " ".join(sys.argv)
+os.environ["OPENAI_BASE_URL"] = sys.argv[-2].split("mine.base_url=")[1].strip('"')
+assert ask()[0] == 401
+header, variable = sys.argv[-4].split("mine.env_http_headers.")[1].split("=")
+opener = urllib.request.build_opener()
+opener.addheaders = [(header, os.environ[variable.strip('"')])]
+urllib.request.install_opener(opener)"""
     opencode = """
 [provider] = json.loads(os.environ["OPENCODE_CONFIG_CONTENT"])["provider"].values()
 os.environ["OPENAI_BASE_URL"] = provider["options"]["baseURL"]"""

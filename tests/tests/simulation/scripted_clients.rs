@@ -457,6 +457,7 @@ fn registration(client: &mut Client, organization: &OrganizationId, agent: &Agen
         shared_session: false,
         limits: None,
         software: None,
+        project_dir: None,
         attribution: None,
     })
 }

@@ -294,6 +294,7 @@ async fn agent(mut client: Client) -> SimResult {
         shared_session: false,
         limits: None,
         software: None,
+        project_dir: None,
         attribution: None,
     });
     let Some(Reply::Registered(registered)) = client.send_with_retry(&register, TEST_DURATION).await else {

@@ -247,20 +247,6 @@ impl CodingAgent for ClaudeCode {
             .find(|flag| has_flag(arguments, flag))
     }
 
-    fn may_skip_hooks(&self, arguments: &[OsString]) -> bool {
-        let may_disable = |value: &str| {
-            let settings = parse(value).or_else(|| read(Path::new(value)));
-            settings.is_none_or(|settings| settings.get("disableAllHooks").is_some())
-        };
-        ["CLAUDE_CODE_SAFE_MODE", "CLAUDE_CODE_SIMPLE"]
-            .into_iter()
-            .any(|name| variable(name).is_some())
-            || option_values(arguments, None, "--settings")
-                .0
-                .into_iter()
-                .any(may_disable)
-    }
-
     fn reason_to_add_no_hook(
         &self,
         arguments: &[OsString],

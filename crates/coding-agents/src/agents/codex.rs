@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use haltgate_connection::agent_connection::variable;
 use haltgate_model_api::Family;
-use haltgate_proxy::ProxyUrls;
+use haltgate_proxy::{PROXY_URL_HEADER, PROXY_URL_VARIABLE, ProxyUrls};
 use serde_json::{Value, json};
 use toml::Table;
 
@@ -230,21 +230,6 @@ impl CodingAgent for Codex {
             .then_some("a -c option for hooks")
     }
 
-    fn may_skip_hooks(&self, arguments: &[OsString]) -> bool {
-        let values = |short, long| option_values(arguments, short, long).0;
-        let profiles = values(Some("-p"), "--profile").into_iter();
-        let mut files = Vec::from_iter(profiles.map(|name| user_dir().join(format!("{name}.config.toml"))));
-        files.extend(
-            values(Some("-C"), "--cd")
-                .into_iter()
-                .map(|dir| Path::new(dir).join(".codex/config.toml")),
-        );
-        files.push(SYSTEM_FILE.into());
-        let mut texts = files.iter().filter_map(|file| std::fs::read_to_string(file).ok());
-        let options = [values(Some("-c"), "--config"), values(None, "--disable")].concat();
-        texts.any(|text| text.contains("hooks")) || options.iter().any(|text| text.contains("hooks"))
-    }
-
     fn trust_bypass_flag(&self) -> Option<&'static str> {
         Some("--dangerously-bypass-hook-trust")
     }
@@ -322,12 +307,12 @@ impl RunOptions {
     }
 
     fn arguments(self, proxy: &ProxyUrls) -> impl Iterator<Item = OsString> + use<> {
-        let url = format!(
-            r#"model_providers.{}.base_url="{}""#,
-            self.provider_id,
-            self.route.url(proxy)
-        );
-        let settings = self.settings.into_iter().chain([url]);
+        // Other users can read a command line, so Codex takes the secret from its environment.
+        let (id, url) = (&self.provider_id, proxy.without_secret(&self.route.url(proxy)));
+        let settings = self.settings.into_iter().chain([
+            format!(r#"model_providers.{id}.env_http_headers.{PROXY_URL_HEADER}="{PROXY_URL_VARIABLE}""#),
+            format!(r#"model_providers.{id}.base_url="{url}""#),
+        ]);
         settings.flat_map(|setting| ["-c".into(), setting.into()])
     }
 }

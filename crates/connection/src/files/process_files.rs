@@ -62,24 +62,6 @@ pub fn ancestors() -> impl Iterator<Item = u32> {
         .take(ANCESTORS_MAX)
 }
 
-/// Returns the program and the arguments of a process. Without `/proc`, they are split at spaces.
-pub fn command_line(pid: u32) -> Option<Vec<String>> {
-    let (bytes, separator) = if cfg!(target_os = "linux") {
-        (fs::read(format!("/proc/{pid}/cmdline")).ok()?, '\0')
-    } else {
-        let mut ps = std::process::Command::new("/bin/ps");
-        let output = ps.args(["-ww", "-o", "args=", "-p", &pid.to_string()]).output();
-        (output.map(|output| output.stdout).ok()?, ' ')
-    };
-    Some(
-        String::from_utf8_lossy(&bytes)
-            .trim_end()
-            .split(separator)
-            .map(str::to_owned)
-            .collect(),
-    )
-}
-
 /// Returns the ID of a process and those of its descendants, each after its parent.
 pub fn process_tree(root: u32) -> Vec<u32> {
     let processes: Vec<(u32, u32)> = if cfg!(target_os = "linux") {

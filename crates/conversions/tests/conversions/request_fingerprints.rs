@@ -208,6 +208,9 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.session_key = text("run")
             }),
             ("shared_session", Changed, |message| message.shared_session = true),
+            ("project_dir", Changed, |message| {
+                message.project_dir = text("/srv")
+            }),
             // A lookup is not a command, so its response is never recorded.
             ("lookup_only", Unchanged, |message| message.lookup_only = true),
             ("team", Changed, |message| message.team = text("data")),
@@ -289,6 +292,12 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             }),
             ("enclosing_sessions", Unchanged, |message| {
                 message.enclosing_sessions = vec![message.session_id.clone()]
+            }),
+            ("recipient_session_id", Unchanged, |message| {
+                message.recipient_session_id = message.session_id.clone()
+            }),
+            ("tool_call_id", Unchanged, |message| {
+                message.tool_call_id = text("call_1")
             }),
             ("follow_approval", Unchanged, |message| {
                 message.follow_approval = true

@@ -451,6 +451,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
     let stored = Call {
         conversation: None,
         enclosing: None,
+        first_check: None,
         request: None,
         nonce: approval.nonce,
         phase: if is_finished {

@@ -63,6 +63,13 @@ fn speech_is_charged_by_character_and_passes_unread() {
 }
 
 #[test]
+fn slow_speech_holds_more_output() {
+    let body = json!({"model": "gpt-4o-mini-tts", "input": "Hello", "speed": 0.25}).to_string();
+    let request = parse_at("api.openai.com/v1/audio/speech", &body).unwrap();
+    assert_eq!(request.max_output_tokens, Some(40));
+}
+
+#[test]
 fn images_are_charged_their_usage_or_else_an_estimate_for_each() {
     let body = json!({"model": "gpt-image-1", "prompt": "A cat", "n": 2}).to_string();
     let request = parse_at("api.openai.com/v1/images/generations", &body).unwrap();

@@ -1,4 +1,4 @@
-//! Runs the cases that the SDKs also run. `tests/data/model-calls/README.md` describes them.
+//! Runs the cases that `tests/data/model-calls/README.md` describes.
 
 use std::time::Duration;
 

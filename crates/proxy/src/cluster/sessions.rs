@@ -52,8 +52,6 @@ pub struct SingleRun {
     /// The registration of the run, which is sent with the proxy's own credentials. It must have a
     /// session key. The run IDs that requests carry become their `subagent`.
     pub registration: sp::RegisterRequest,
-    /// The absolute path that is reported as the project directory of each tool call, or empty.
-    pub project_dir: String,
     /// Selects the tool calls that need no verdict from the proxy. By default, all of them need
     /// one.
     pub delegation: Option<Delegation>,

@@ -48,12 +48,12 @@ pub struct ToolCalls<'a> {
     pub delivered: &'a DeliveredCalls,
     pub reporter: &'a Reporter,
     pub session: &'a Session,
+    /// The session in which a hook or an SDK may check the calls again, or empty if there is none.
+    pub recipient: &'a str,
     pub subagent: &'a str,
     pub enclosing_sessions: &'a [String],
     pub tags: HashMap<String, String>,
     pub conversation: Conversation,
-    /// The directory of the program's project, or empty if it is not known.
-    pub project_dir: &'a str,
 }
 
 /// A call that has been allowed but not yet delivered.
@@ -125,6 +125,9 @@ impl ToolCalls<'_> {
         let mut may_be_reused = derived_id.is_some();
         let request = sp::PreExecRequest {
             session_id: self.session.id.clone(),
+            recipient_session_id: self.recipient.to_owned(),
+            // A repeated ID does not identify a call.
+            tool_call_id: id.filter(|_| may_be_reused).unwrap_or_default().to_owned(),
             request_id: derived_id.unwrap_or_else(haltgate_client::call_id),
             attempt: haltgate_client::relay_token(),
             tool_name: call.name.clone(),
@@ -136,7 +139,6 @@ impl ToolCalls<'_> {
             subagent: self.subagent.to_owned(),
             tags: self.tags.clone(),
             conversation: self.conversation.markers(Some(call)),
-            project_dir: self.project_dir.to_owned(),
             follow_approval: true,
             ..sp::PreExecRequest::default()
         };

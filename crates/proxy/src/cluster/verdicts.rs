@@ -48,7 +48,7 @@ pub async fn check_model(
     session_id: &str,
     model: &str,
     provider: &str,
-    tags: HashMap<String, String>,
+    tags: &HashMap<String, String>,
 ) -> Result<(), Failure> {
     let request = sp::PreExecRequest {
         session_id: session_id.to_owned(),
@@ -59,7 +59,7 @@ pub async fn check_model(
             ..sp::ModelCall::default()
         }),
         dry_run: true,
-        tags,
+        tags: tags.clone(),
         ..sp::PreExecRequest::default()
     };
     let verdict = match Box::pin(client.pre_exec(request)).await.map_err(Failure::from) {
@@ -72,7 +72,11 @@ pub async fn check_model(
     }
     let reason = verdict.reason.trim_start_matches("dry_run:");
     let message = format!("Haltgate refused this request ({reason}), which uses the model {model}.");
-    Err(Failure::new(StatusCode::PAYMENT_REQUIRED, reason, message))
+    let status = match verdict.reason_class() {
+        sp::ReasonClass::Temporary => StatusCode::TOO_MANY_REQUESTS,
+        _ => StatusCode::PAYMENT_REQUIRED,
+    };
+    Err(Failure::new(status, reason, message))
 }
 
 /// Waits for an approver's decision, and prepares `attempt` to be sent again.

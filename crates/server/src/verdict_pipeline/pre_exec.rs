@@ -359,6 +359,10 @@ fn record_arguments(
     };
     // An edited call keeps its proposal, but may have lost the secret that the purpose repeats.
     let proposal = call.proposal.as_ref().filter(|_| stage == Stage::Requested);
+    let project_dir_of_session = || {
+        let session = state.cluster.read_local(|view| view.session(&call.session));
+        session.ok()??.project_dir_of(call).map(str::to_owned)
+    };
     let record = NewRecord {
         session: reply.session.clone(),
         call_number: reply.call_number,
@@ -370,7 +374,9 @@ fn record_arguments(
         attributes: Some(CallAttributes {
             tags: message.tags.clone().into_iter().collect(),
             cwd: Some(message.cwd.clone()).filter(|path| !path.is_empty()),
-            project_dir: Some(message.project_dir.clone()).filter(|path| !path.is_empty()),
+            project_dir: Some(message.project_dir.clone())
+                .filter(|path| !path.is_empty())
+                .or_else(project_dir_of_session),
             estimate: call.estimate,
             machine_facts: haltgate_protocol::agent::machine_facts::parse(message).unwrap_or_default(),
         }),

@@ -155,7 +155,7 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
         // Nothing is held for a call that was never allowed, so there is nothing to release.
         Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
             match report.execution {
-                Execution::NotStarted => Ok(Some(unchanged)),
+                Execution::NotStarted | Execution::TakenOver => Ok(Some(unchanged)),
                 Execution::Completed | Execution::Paused | Execution::Aborted | Execution::Unknown => {
                     Err(PreconditionError::CallNotAllowed(number).into())
                 }
@@ -187,7 +187,7 @@ fn is_release_by_other_attempt(report: &PostExec, call: &Call) -> bool {
 
 /// Applies a report to its call. This charges the balances, updates the session, which
 /// can trip its circuit breaker, and writes the audit entry.
-fn settle_call(
+pub(super) fn settle_call(
     ctx: &mut ApplyContext<'_>,
     report: &PostExec,
     mut session: Record<Session>,
@@ -412,6 +412,7 @@ fn charge_balances<'r>(
         // The tokens that were charged at expiry stay until the final report replaces them.
         true if charge.is_late => SettlementKind::Expired,
         true => SettlementKind::Partial,
+        false if report.execution == Execution::TakenOver => SettlementKind::TakenOver,
         false if charge.is_released => SettlementKind::Released,
         false if failed_without_cost => SettlementKind::WithoutUsage,
         false => SettlementKind::Final,
@@ -535,7 +536,9 @@ fn update_session(
         Execution::Completed | Execution::Aborted | Execution::Unknown => {
             record_outcome(session, history, report)
         }
-        Execution::NotStarted | Execution::Paused => forget_incomplete_call(session, history, path, call),
+        Execution::NotStarted | Execution::Paused | Execution::TakenOver => {
+            forget_incomplete_call(session, history, path, call, report.execution)
+        }
     }
     if let Some(conversation) = conversation {
         ctx.save(conversation);
@@ -560,7 +563,7 @@ fn record_outcome_on_root(report: &PostExec, path: &GuardPath, root: &mut Sessio
         );
     } else if path.ignores_subagents() {
         let call = Record::new((report.session.clone(), call_number), call.row.clone());
-        forget_incomplete_call(root, None, path, &call);
+        forget_incomplete_call(root, None, path, &call, report.execution);
     }
 }
 

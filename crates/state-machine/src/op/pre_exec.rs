@@ -19,12 +19,15 @@
 //!
 //! Names such as `Rule::R5` are the specification's names for the built-in rules.
 
+mod takeover;
+
 use haltgate_audit::Entry;
 use haltgate_audit::facts::Bytes;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::policy::Denied;
 use haltgate_decision::{ApprovalId, Decision, DurationNs, NanoUsd, Reason, ReasonClass, Rule, Verdict};
 
+use self::takeover::Takeover;
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::budget::argument_amounts::has_amounts;
 use crate::budget::matching::CallAttributes;
@@ -33,7 +36,7 @@ use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::guard::polling::is_polling;
 use crate::guard::unresolved::check_new_call;
-use crate::row::call::CallAttribution;
+use crate::row::call::{CallAttribution, FirstCheck};
 use crate::row::guard::{RecordArguments, not_negative_or_unset};
 use crate::row::key::CallFingerprint;
 use crate::row::refusal::{AccessError, Refusal};
@@ -69,7 +72,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let call = &*with_number_and_nonce(ctx, &session, call)?;
     check_shadow_access(ctx, &session, call)?;
     let named = call.enclosing.as_deref().unwrap_or_default();
-    let enclosing = enclosing_runs::paying_sessions(ctx, &call.by, &session, named)?;
+    let mut enclosing = enclosing_runs::paying_sessions(ctx, &call.by, &session, named)?;
+    if let Some(recipient) = call.recipient.as_ref().filter(|id| **id != call.session) {
+        ctx.session_for_agent(&call.by, recipient)?;
+    }
     let pending_calls = session.waiting.len();
     // `decided_call` is this call's own row, if it is pending and an approver has decided on it.
     // `same_number_call` is any other stored row with this number. It is usually an attempt of this
@@ -80,7 +86,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         CallLookup::New(stored) => (None, stored),
     };
     let is_pending = decided_call.is_some();
-    let path = GuardPath::for_call(&*ctx.rows, &session, call.conversation.is_some())?;
+    let mut path = GuardPath::for_call(&*ctx.rows, &session, call.conversation.is_some())?;
     let stops = &Stops::load(&*ctx.rows, &session.id, &session, &path, ctx.now())?;
     // A halt denies every call, so no patterns or rules are evaluated for a halted caller.
     let is_halted = stops.halts.halt.is_some();
@@ -93,6 +99,24 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     // match them again. The sequence number 0 means that no audit entry was written.
     if !is_halted && !is_up_to_date(&path, &budgets, call) {
         return Ok(Reply::Reevaluate(ctx.position(0)));
+    }
+    let earlier = decided_call.as_ref().or(same_number_call.as_ref());
+    let takeover = match earlier {
+        Some(_) => None,
+        None => Takeover::find(ctx, &session, &path, call)?,
+    };
+    let first_check = match &takeover {
+        Some(takeover) => Some(Box::new(takeover.first_check.clone())),
+        None => earlier.and_then(|earlier| earlier.first_check_for_retry(&call.tool, call.digest)),
+    };
+    if let Some(first) = first_check.as_ref().filter(|first| first.session != call.session) {
+        let named = [named, std::slice::from_ref(&first.session)].concat();
+        enclosing = enclosing_runs::paying_sessions(ctx, &call.by, &session, &named)?;
+    }
+    if let Some(takeover) = takeover {
+        takeover.release(ctx, call)?;
+        session = ctx.session_for_agent(&call.by, &call.session)?;
+        path = GuardPath::for_call(&*ctx.rows, &session, call.conversation.is_some())?;
     }
     if let Some(root) = path.root() {
         tree_counters::copy(root, &mut session, &path);
@@ -154,8 +178,20 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         now: ctx.now(),
         random_draw: u32::from_be_bytes([a, b, c, d]),
         pending_limit_reached: false,
+        is_counted: is_counted(first_check.as_deref(), call),
+        is_approved: false,
     };
     let (mut decision, mut inputs) = facts.decide();
+    // An inherited approval only answers a question, and never overrides a denial.
+    let mut shared_approval = None;
+    if decision.verdict == Verdict::Hitl && approval.approval.is_none() {
+        let demand = (evaluation.risk.level, balances.demand.cost);
+        shared_approval = takeover::shared_approval(ctx, first_check.as_deref(), &path, &decision, demand)?;
+    }
+    if shared_approval.is_some() {
+        facts.is_approved = true;
+        (decision, inputs) = facts.decide();
+    }
     // An ordinary session denies all new calls once too many are pending, which `decide` has
     // already taken into account. A shared session serves many unrelated runs, so it denies only
     // the calls that would need another approval. Only the first decision can identify those calls.
@@ -188,8 +224,15 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         fingerprints,
         loop_scope,
         same_number_call: same_number_call.map(|record| record.row),
+        first_check,
+        shared_approval,
     };
     unapplied.execute(ctx, session, balances, approval, nonces, inputs)
+}
+
+/// Returns whether the first check of a call has counted it in the same session.
+fn is_counted(first_check: Option<&FirstCheck>, call: &PreExec) -> bool {
+    first_check.is_some_and(|first| first.session == call.session)
 }
 
 /// Refuses a caller who would get an agent's shadow mode by joining a session of that agent.
@@ -305,6 +348,9 @@ struct UnappliedDecision<'d> {
     loop_scope: LoopScope<'d>,
     /// The stored row with this call's number, unless it is this call's own pending row.
     same_number_call: Option<Call>,
+    first_check: Option<Box<FirstCheck>>,
+    /// The approval of the first check, if the decision relies on it.
+    shared_approval: Option<ApprovalId>,
 }
 
 /// The effect of a verdict on the call's row.
@@ -335,6 +381,8 @@ impl UnappliedDecision<'_> {
         let denying_approval = self.denying_approval(&approval);
         record_activity(&mut session, ctx.now());
         let labels_added = self.add_labels(ctx, &mut session)?;
+        let recipient = call.recipient.as_ref().filter(|_| verdict == Verdict::Allow);
+        let previous_call = recipient.and_then(|_| self.loop_scope.history(&session).last_call.clone());
         let outcome = match verdict {
             Verdict::Allow => self.allow(ctx, &mut session, &mut balances, approval, nonces)?,
             Verdict::Deny => self.deny(ctx, &mut session, &balances, approval)?,
@@ -349,7 +397,9 @@ impl UnappliedDecision<'_> {
         };
         let sequence = ctx.record(entry.decided(&self.decision));
         let attribution = CallAttribution::new(&session, call);
-        usage::count_verdict(ctx, &session, attribution.as_deref(), call, verdict)?;
+        if verdict != Verdict::Allow || self.first_check.is_none() {
+            usage::count_verdict(ctx, &session, attribution.as_deref(), call, verdict)?;
+        }
         let mut reply = self.reply(ctx, &session, &balances, &outcome, sequence);
         reply.approval_id = reply.approval_id.or(denying_approval);
         reply.blocked_by =
@@ -358,7 +408,8 @@ impl UnappliedDecision<'_> {
                 .or(blocked_by(ctx, &reply.reason, &session, self.path, self.stops)?);
         if session.delegation.is_some() {
             let was_tripped = self.stops.trip.is_some();
-            tree_counters::count_verdict(ctx, &session, self.path, verdict == Verdict::Allow, was_tripped)?;
+            let counts = verdict == Verdict::Allow && !is_counted(self.first_check.as_deref(), call);
+            tree_counters::count_verdict(ctx, &session, self.path, counts, was_tripped)?;
             // The next call copies the windows from the root again.
             session.counters.windows.clear();
         }
@@ -405,6 +456,7 @@ impl UnappliedDecision<'_> {
                     .enclosing
                     .clone()
                     .filter(|_| call.model_call.is_some() && verdict != Verdict::Allow),
+                first_check: self.first_check,
                 attribution,
                 conversation,
                 supervision: match verdict {
@@ -418,6 +470,11 @@ impl UnappliedDecision<'_> {
             move_window(ctx, &mut session, call.call_number)?;
         }
         ctx.save(session);
+        if let Some(id) = recipient {
+            let mut recipient = ctx.require::<Session>(id)?;
+            takeover::offer(ctx, &mut recipient, call, previous_call)?;
+            ctx.save(recipient);
+        }
         if let (Reason::ApprovalVoid, Some(id)) = (&reply.reason, &reply.approval_id) {
             approval::cancel_void(ctx, id)?;
         }
@@ -485,7 +542,9 @@ impl UnappliedDecision<'_> {
         balances.hold(ctx, self.path)?;
         nonces.add(self.call.nonce);
         ctx.save(nonces);
-        count_allowed_call(session, self.call, self.path, ctx.now());
+        if !is_counted(self.first_check.as_deref(), self.call) {
+            count_allowed_call(session, self.call, self.path, ctx.now());
+        }
         session.cancel_success(&self.call.tool);
         if self.model.is_none() {
             let history = self.loop_scope.history_mut(session);
@@ -504,11 +563,9 @@ impl UnappliedDecision<'_> {
         }
         Ok(Outcome {
             phase: Phase::Allowed,
-            approval: id,
-            // A ticket authorizes a tool, so a model call never gets one.
-            ticket: self
-                .model
-                .is_none()
+            approval: id.or(self.shared_approval.take()),
+            // A ticket authorizes a tool. A proxy cannot deliver one, and the takeover gets its own.
+            ticket: (self.model.is_none() && self.call.recipient.is_none())
                 .then(|| issue_ticket(ctx, self.path))
                 .flatten(),
             stays_pending: false,

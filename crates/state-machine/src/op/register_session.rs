@@ -143,6 +143,9 @@ fn resume(
         SessionStatus::Active | SessionStatus::Paused => {}
     }
     session.last_activity = ctx.now();
+    if register.project_dir.is_some() {
+        session.project_dir.clone_from(&register.project_dir);
+    }
     if is_personal {
         session.is_personal = Some(true);
     }
@@ -169,8 +172,7 @@ fn resume(
 }
 
 /// Returns the session that was found by its key. This includes a session that an operator ended,
-/// so that its calls are denied. An audit entry is written only if it was stale, or gets new tags
-/// or a new team.
+/// so that its calls are denied. An audit entry is written only if it was stale or changes.
 fn reuse(
     ctx: &mut ApplyContext<'_>,
     register: &Register,
@@ -192,7 +194,7 @@ fn reuse(
     {
         return open(ctx, register, Some(session));
     }
-    if session.status == SessionStatus::Stale || session_lookup::changes_attribution(register, &session) {
+    if session.status == SessionStatus::Stale || session_lookup::changes_session(register, &session) {
         return resume(ctx, register, &session.id);
     }
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
@@ -215,6 +217,7 @@ fn open(
     session.guard.clone_from(&register.guard);
     session.is_agent_chosen = register.by.can_choose_agent().then_some(true);
     session.key.clone_from(&register.session_key);
+    session.project_dir.clone_from(&register.project_dir);
     session.attribution.clone_from(&register.attribution);
     session.is_personal = has_personal_key(&*ctx.rows, &register.by)?.then_some(true);
     user::check_earlier_teams(ctx, &session)?;

@@ -16,6 +16,7 @@ use haltgate_decision::{
 use crate::owner::Owner;
 use crate::principal::Principal;
 use crate::row::budget_hold::HeldTotals;
+use crate::row::call::DeliveredCall;
 use crate::row::call_history::CallHistories;
 use crate::row::cluster::Cluster;
 use crate::row::conversation::Conversations;
@@ -158,6 +159,10 @@ haltgate_decision::stored! {
         47 forgotten_to: Option<Timestamp>,
         /// Set if a personal key has registered the session or its root.
         48 is_personal: Option<bool>,
+        /// The calls that a proxy has delivered to this session, oldest first. Some may have ended.
+        49 delivered_calls: Option<Vec<DeliveredCall>>,
+        /// The project directory of the calls that a proxy delivers, as an absolute path.
+        50 project_dir: Option<String>,
     }
 }
 
@@ -202,6 +207,8 @@ impl Session {
             pruned_below: None,
             forgotten_to: None,
             is_personal: None,
+            delivered_calls: None,
+            project_dir: None,
             conversations: None,
             blocks_key: false,
             settled_below: None,

@@ -19,7 +19,7 @@ use haltgate_decision::facts::Mode;
 use haltgate_decision::{Breakers, DurationNs, Reason, RecentCall, Rule, Timestamp};
 
 use crate::apply_context::ApplyContext;
-use crate::command::{PostExec, PreExec};
+use crate::command::{Execution, PostExec, PreExec};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::session::{INCOMPLETE_CALLS_MAX, INCOMPLETE_CALLS_WITH_LIMIT_MAX};
@@ -262,15 +262,19 @@ pub(crate) fn forget_incomplete_call(
     conversation: Option<&mut CallHistory>,
     path: &GuardPath,
     call: &Record<Call>,
+    execution: Execution,
 ) {
     let max = match path.has_explicit_repeat_limit() {
         true => INCOMPLETE_CALLS_WITH_LIMIT_MAX,
         false => INCOMPLETE_CALLS_MAX,
     };
-    if session.incomplete_calls >= max {
-        return;
+    // A takeover cannot hide a loop, because the second check enters the history instead.
+    if execution != Execution::TakenOver {
+        if session.incomplete_calls >= max {
+            return;
+        }
+        session.incomplete_calls = session.incomplete_calls.saturating_add(1);
     }
-    session.incomplete_calls = session.incomplete_calls.saturating_add(1);
     let number = call.id.1;
     let history = conversation.unwrap_or_else(|| session.histories.containing(number));
     if let Some(loops) = &mut history.loop_state {

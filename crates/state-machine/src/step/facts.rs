@@ -330,6 +330,10 @@ pub(crate) struct CallFacts<'a> {
     /// Whether the session has the maximum number of pending calls, so that the call is denied
     /// instead of requiring approval.
     pub pending_limit_reached: bool,
+    /// Whether an earlier check has counted the call toward the session's limits on calls.
+    pub is_counted: bool,
+    /// Whether the approval of an earlier check applies to the call.
+    pub is_approved: bool,
 }
 
 impl CallFacts<'_> {
@@ -474,7 +478,13 @@ impl CallFacts<'_> {
             digest: self.approval.digest(call, balances),
             nonce_seen: self.nonces.has(call.nonce),
             outcome_block: self.outcome_block,
-            transition: self.approval.transition,
+            transition: self
+                .approval
+                .transition
+                .or(self.is_approved.then_some(Transition {
+                    original_nonce: Some(call.nonce),
+                    ..UNBOUND_TRANSITION
+                })),
             model_not_allowed: self.path.refuses_model(call, mode),
             tool_not_allowed: self.path.refused_tool(call, mode).is_some(),
             type_not_allowed: self.evaluation.type_refused.first().is_some_and(applies),
@@ -532,6 +542,13 @@ impl CallFacts<'_> {
         };
         // Even without thresholds, the loop detector would deny a call that it has denied before.
         facts.loop_detected &= mode == Mode::Observe || self.path.history_mode() == Mode::Enforce;
+        if self.is_counted {
+            (
+                facts.rate_exceeded,
+                facts.window_exceeded,
+                facts.total_calls_reached,
+            ) = (false, false, false);
+        }
         // A child starts with an unspent budget, so the threshold must also apply to the root's budget.
         if let Some(root) = self.path.root()
             && let HitlRule::OnThreshold(ratio) = facts.hitl

@@ -93,7 +93,7 @@ pub(crate) fn record_report(
         Execution::NotStarted if is_redeemed => {
             mark_unresolved(ctx, session, call, CallState::ReportedUnknown)
         }
-        Execution::Completed | Execution::NotStarted | Execution::Paused => {
+        Execution::Completed | Execution::NotStarted | Execution::Paused | Execution::TakenOver => {
             resolve(ctx, session, call, report)
         }
     }

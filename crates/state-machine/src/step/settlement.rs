@@ -37,6 +37,8 @@ pub(crate) enum SettlementKind {
     WithoutUsage,
     /// A final report that releases the hold, because the tool paused or never started.
     Released,
+    /// The release of a hold that a second check of the same call takes again.
+    TakenOver,
     /// The expiry of the hold, or a partial report after that.
     Expired,
 }
@@ -84,7 +86,7 @@ impl Settlement {
                 Unit::Usd => hold.charged.nanos(),
                 Unit::Tokens => tokens,
                 Unit::Argument => charge.argument_value.filter(|_| counts_argument).unwrap_or(0),
-                Unit::Calls => 1,
+                Unit::Calls => i64::from(self.kind != SettlementKind::TakenOver),
             };
             let added = total.saturating_sub(charge.charged);
             let released = self.released(added, charge.open);
@@ -134,7 +136,7 @@ impl Settlement {
             SettlementKind::Final => hold.tokens_reported == 0 || hold.at_least,
             SettlementKind::WithoutUsage => hold.at_least,
             SettlementKind::Expired => hold.unsettled == Unsettled::Charge,
-            SettlementKind::Partial | SettlementKind::Released => false,
+            SettlementKind::Partial | SettlementKind::Released | SettlementKind::TakenOver => false,
         };
         hold.tokens_reported
             .max(if charges_hold { hold.tokens_held } else { 0 })
@@ -145,7 +147,7 @@ impl Settlement {
         match self.kind {
             SettlementKind::Final | SettlementKind::WithoutUsage => true,
             SettlementKind::Expired => hold.unsettled == Unsettled::Charge,
-            SettlementKind::Partial | SettlementKind::Released => false,
+            SettlementKind::Partial | SettlementKind::Released | SettlementKind::TakenOver => false,
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Maintains the usage totals, whose rows [`crate::row::usage`] describes.
 //!
 //! INVARIANT: each audit entry for a verdict, a settlement, an expired hold or an adjustment is
-//! counted exactly once, by the command that writes the entry and in the hour of its timestamp.
+//! counted exactly once, by the command that writes the entry and in the hour of its timestamp. The
+//! exception is the ALLOW of a call that has taken over another, which was already counted.
 //!
 //! The totals are replicated, so they are in backups and need neither old audit entries nor
 //! reconciliation. A late report never changes a period that has ended, so exported totals stay

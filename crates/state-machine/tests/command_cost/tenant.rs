@@ -261,6 +261,7 @@ impl Tenant {
             shared_session: false,
             limits: limits.map(Box::new),
             software: None,
+            project_dir: None,
             attribution: None,
         };
         self.send(Command::Register(register))

@@ -100,6 +100,7 @@ impl CountingRows {
             shared_session: false,
             limits: None,
             software: None,
+            project_dir: None,
             attribution: None,
         })]);
         let Reply::Registered(registered) = reply else {

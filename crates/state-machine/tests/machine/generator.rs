@@ -99,6 +99,7 @@ impl Generator {
                 shared_session: false,
                 limits: None,
                 software: None,
+                project_dir: None,
                 attribution: None,
             })
         };
@@ -207,6 +208,7 @@ impl Generator {
                     shared_session: false,
                     limits: None,
                     software: None,
+                    project_dir: None,
                     attribution: None,
                 })
             }
@@ -360,6 +362,7 @@ impl Generator {
             shared_session: false,
             limits: None,
             software: None,
+            project_dir: None,
             attribution: None,
         })
     }
@@ -445,6 +448,12 @@ impl Generator {
             (pre_exec.tool, pre_exec.model) = (ToolName::for_model_call(&model), Some(model));
             (pre_exec.estimate, pre_exec.tokens, pre_exec.proposal) = (None, None, None);
         }
+        // Some calls are delivered to their own or the first session, where later ones take them over.
+        if call.tool != 2 && call.params % 4 == 3 {
+            let first = self.session_at(0).filter(|_| call.params > 12);
+            pre_exec.recipient = Some(first.map_or(&pre_exec.session, |(id, _)| id).clone());
+        }
+        pre_exec.tool_call_id = (call.params % 2 == 1).then_some(call.digest.into());
         if (4..10).contains(&call.params) {
             let customer = AttributeValue::parse(&format!("c{}", call.params % 3)).unwrap();
             let tags = [(Keyword::parse("customer").unwrap(), customer)].into();

@@ -116,6 +116,7 @@ fn cluster_with_session() -> (TestCluster, SessionId) {
         shared_session: false,
         limits: None,
         software: None,
+        project_dir: None,
         attribution: None,
     }));
     let Reply::Registered(registered) = registered else {

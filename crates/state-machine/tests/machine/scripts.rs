@@ -180,6 +180,7 @@ impl Script {
                     session_key: args.take_key("session_key").map(SessionKey::parse).transpose()?,
                     shared_session: flag(args, "shared")?,
                     software: None,
+                    project_dir: None,
                     // With `limits=true`, the remaining arguments are the settings of the limits.
                     limits: flag(args, "limits")?
                         .then(|| guard(args).map(Box::new))
@@ -374,6 +375,8 @@ impl Script {
             model_aliases: Default::default(),
             conversation: None,
             enclosing: self.enclosing(args)?,
+            recipient: args.take_key("to").map(|name| self.session(name)).transpose()?,
+            tool_call_id: args.take_key("call_id").map(str::parse).transpose()?,
             appears_read_only: None,
             proposal: None,
             model_call: None,

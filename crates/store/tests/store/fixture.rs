@@ -153,6 +153,7 @@ pub fn register_agents(index: u64, agents: std::ops::Range<u64>) -> Entry {
                     shared_session: false,
                     limits: None,
                     software: None,
+                    project_dir: None,
                     attribution: None,
                 })
             })
@@ -250,6 +251,7 @@ fn register(number: u64) -> Command {
         shared_session: false,
         limits: None,
         software: None,
+        project_dir: None,
         attribution: None,
     })
 }

@@ -90,10 +90,12 @@ pub async fn register(
         }
     };
     let version = env!("CARGO_PKG_VERSION");
-    Ok(proto::RegisterResponse {
-        has_personal_key,
-        ..haltgate_conversions::agent::register_response(&register, &registered, protocol, version)
-    })
+    Ok(haltgate_conversions::agent::register_response(
+        &register,
+        &registered,
+        protocol,
+        version,
+    ))
 }
 
 /// Looks up an existing session by its session key, which is a name that the client has chosen for

@@ -129,6 +129,7 @@ pub fn register() -> Command {
         shared_session: false,
         limits: None,
         software: None,
+        project_dir: None,
         attribution: None,
     })
 }

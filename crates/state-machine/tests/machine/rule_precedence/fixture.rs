@@ -65,6 +65,7 @@ impl World {
             shared_session: false,
             limits: None,
             software: None,
+            project_dir: None,
             attribution: None,
         }));
         let Reply::Registered(registered) = registered else {
