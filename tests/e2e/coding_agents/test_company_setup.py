@@ -170,12 +170,15 @@ def test_real_agent_uses_one_session_without_a_provider_key(
 
     before = tool_calls(company)
     result = developer.run(*command)
-    assert "Done." in result.stdout, result.stderr
+    # A denial by the proxy ends the turn. Only the hook sees the calls inside Codex's `exec`, and
+    # each `exec` is a call of its own.
+    ending, count = ("Done.", 6) if agent.name == "codex" else ("haltgate.command", 3)
+    assert ending in result.stdout, result.stderr
     assert (developer.project / "created").exists()
     assert (developer.project / "allowed").exists()
     assert not (developer.project / "denied").exists()
     assert until(developer.runs_with_calls) == 1
-    assert tool_calls(company) == before + 3
+    assert tool_calls(company) == before + count
 
 
 @pytest.mark.suite("coding-agents")
