@@ -98,7 +98,7 @@ class _Server:
         """Stops the process, and waits for it unless it still has open requests."""
         if self.is_owned and (count := self._request_stop()):
             log.warning(
-                "Haltgate: %s still open, and will be charged when the provider has answered",
+                "Haltgate: %s still open, so the charges so far are incomplete",
                 "1 model request is" if count == 1 else f"{count} model requests are",
             )
             self._disown()

@@ -95,7 +95,7 @@ export function privateProxy({ endpoints, apiKey, sources }: Connections): Promi
 
 export function warnAboutOpenRequests(count: number): void {
   const subject = count === 1 ? "1 model request is" : `${count} model requests are`;
-  if (count) warn(`${subject} still open, and will be charged when the provider has answered`);
+  if (count) warn(`${subject} still open, so the charges so far are incomplete`);
 }
 
 export class PrivateServer {
