@@ -444,7 +444,7 @@ test("model clients are metered, and one that cannot be causes a warning", async
   await ask(early);
   await assert.rejects(ask(early), haltgate.RunStopped);
   const post = (path: string, body: object) =>
-    fetch(baseURL + path, { method: "POST", body: JSON.stringify(body) });
+    fetch(baseURL + path, { method: "POST", body: JSON.stringify({ ...body, messages: [] }) });
   await assert.rejects(post("/chat/completions/", { model: "gpt-4o" }), haltgate.RunStopped);
   await assert.rejects(
     post("/openai/deployments/d/chat/completions", { n: 1 }),
