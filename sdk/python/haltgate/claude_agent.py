@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import os
 import re
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -45,6 +46,8 @@ _HOOK_TIMEOUT_MARGIN = 15.0
 _MODEL_HOOK_TIMEOUT = 120.0
 # This variable turns on bare mode, in which Claude Code runs no hooks.
 _NO_BARE_MODE = {"CLAUDE_CODE_SIMPLE": "0"}
+# A failed stream is retried as a stream, because a failed unstreamed request is charged in full.
+_NO_FALLBACK = "CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK"
 _CHANGED_INPUT = "A hook changed the arguments that Haltgate checked."
 
 
@@ -101,7 +104,7 @@ def guard(
         options,
         hooks=hooks,
         can_use_tool=can_use_tool,
-        env={**options.env, **_NO_BARE_MODE},
+        env={_NO_FALLBACK: os.environ.get(_NO_FALLBACK, "1"), **options.env, **_NO_BARE_MODE},
         settings=_settings(options),
         extra_args={
             name: value for name, value in options.extra_args.items() if name != "settings"

@@ -30,7 +30,6 @@ pytestmark = pytest.mark.suite("frameworks", environment="claude-agent")
 TEXT = "word " * 240
 MODEL = "claude-haiku-4-5"
 WITH_FALLBACK = {"CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK": "0"}
-NO_FALLBACK = {"CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK": "1"}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -147,7 +146,7 @@ def test_failed_stream_is_charged_if_its_fallback_is_rejected(tmp_path: Path) ->
         assert len(charges(run)) == server.bill.requests == 2
 
 
-@pytest.mark.parametrize(("status", "env"), [(400, NO_FALLBACK), (200, WITH_FALLBACK)])
+@pytest.mark.parametrize(("status", "env"), [(400, {}), (200, WITH_FALLBACK)])
 def test_empty_first_stream_is_charged(status: int, env: dict[str, str], tmp_path: Path) -> None:
     empty = Reply(fault="error_event", fault_after=0)
     with ModelServer() as server, haltgate.run() as run:
@@ -156,7 +155,7 @@ def test_empty_first_stream_is_charged(status: int, env: dict[str, str], tmp_pat
         )
         asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_MAX_RETRIES="1", **env))
         assert len(charges(run)) == server.bill.requests > 0
-        assert bool(server.requests[1].body.get("stream")) == (env is NO_FALLBACK)
+        assert bool(server.requests[1].body.get("stream")) == (not env)
 
 
 def test_internal_requests_are_charged_once(tmp_path: Path) -> None:

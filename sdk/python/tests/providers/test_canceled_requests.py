@@ -18,6 +18,7 @@ import httpx
 import httpx2
 import pytest
 import requests
+from conformance._ledger import charges
 from support.model_server import ModelServer, Reply
 from support.polling import until
 
@@ -27,7 +28,7 @@ pytestmark = pytest.mark.suite("python", environment="providers")
 
 CHAT = {"model": "gpt-4o", "messages": [{"role": "user", "content": "Hi."}], "max_tokens": 10_000}
 PRICES, LIMIT_COST = ("2.50", "10"), Decimal("0.10")
-# In seconds. The proxy does not forward a request whose client has already left.
+# In seconds. The proxy drops a request whose client has already left, so the tests repeat it.
 TIMEOUT = 2
 
 
@@ -92,9 +93,9 @@ def test_request_that_times_out_costs_its_bill(
 ) -> None:
     async def main() -> None:
         async with haltgate.run(budget_usd=1) as run, library.AsyncClient() as client:
-            with pytest.raises(library.ReadTimeout):
-                await post(client, server, timeout=library.Timeout(60, read=TIMEOUT))
-            await asyncio.to_thread(until, lambda: server.requests)
+            while not server.requests:
+                with pytest.raises(library.ReadTimeout):
+                    await post(client, server, timeout=library.Timeout(60, read=TIMEOUT))
             assert spent(run) > LIMIT_COST
             gate.set()
             await asyncio.to_thread(until, lambda: spent(run) == server.bill.cost(*PRICES))
@@ -155,8 +156,9 @@ def test_aiohttp_request_that_times_out_costs_its_bill(
 ) -> None:
     async def main() -> None:
         async with haltgate.run(budget_usd=1) as run, with_one_connection(aiohttp) as client:
-            with pytest.raises(asyncio.TimeoutError):
-                await post(client, server, timeout=aiohttp.ClientTimeout(**timeout))
+            while not server.requests:
+                with pytest.raises(asyncio.TimeoutError):
+                    await post(client, server, timeout=aiohttp.ClientTimeout(**timeout))
             gate.set()
             await post(client, server)
             await asyncio.to_thread(until, lambda: spent(run) == server.bill.cost(*PRICES))
@@ -167,12 +169,16 @@ def test_aiohttp_request_that_times_out_costs_its_bill(
 
 def time_out(library: Any, server: ModelServer) -> None:
     url = f"{server.openai_url}/chat/completions"
+    while not server.requests:
+        post_until_timeout(library, url)
+
+
+def post_until_timeout(library: Any, url: str) -> None:
     with pytest.raises(TimeoutError if library is urllib else library.ReadTimeout):
         if library is urllib:
             urllib.request.urlopen(url, json.dumps(CHAT).encode(), timeout=TIMEOUT)
         else:
             library.post(url, json=CHAT, timeout=TIMEOUT)
-    until(lambda: server.requests)
 
 
 @pytest.mark.parametrize("library", [httpx, httpx2, requests, urllib])
@@ -192,8 +198,10 @@ def test_request_that_times_out_within_the_response_costs_its_bill(
     gate: threading.Event, library: Any, position: int
 ) -> None:
     def serve() -> None:
-        with listener.accept()[0] as tcp:
-            tcp.recv(1 << 16)
+        while not (tcp := listener.accept()[0]).recv(1 << 16):
+            tcp.close()
+        with tcp:
+            has_arrived.set()
             tcp.sendall(response[:position])
             gate.wait()
             tcp.sendall(response[position:])
@@ -201,15 +209,12 @@ def test_request_that_times_out_within_the_response_costs_its_bill(
 
     body = b'{"choices": [], "usage": {"prompt_tokens": 400, "completion_tokens": 900}}'
     head = b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n"
-    response = head % len(body) + body
+    response, has_arrived = head % len(body) + body, threading.Event()
     with socket.create_server(("127.0.0.1", 0)) as listener, haltgate.run(budget_usd=1) as run:
         threading.Thread(target=serve, daemon=True).start()
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/v1/chat/completions"
-        with pytest.raises(Exception, match="timed out"):
-            if library is urllib:
-                urllib.request.urlopen(url, json.dumps(CHAT).encode(), timeout=TIMEOUT).read()
-            else:
-                library.post(url, json=CHAT, timeout=TIMEOUT)
+        while not has_arrived.is_set():
+            post_until_timeout(library, url)
         gate.set()
         until(lambda: spent(run) == Decimal("0.01"))
 
@@ -259,7 +264,6 @@ def test_late_error_is_charged_only_if_it_is_a_timeout(
     server.script = answer
     with haltgate.run(budget_usd=1) as run:
         time_out(httpx, server)
-        held = spent(run)
         gate.set()
-        until(lambda: spent(run) < held)
+        assert bool(charges(run)) == is_charged
         assert (spent(run) > LIMIT_COST) == is_charged

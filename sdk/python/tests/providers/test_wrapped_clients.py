@@ -223,7 +223,7 @@ def test_halt_cuts_a_stalled_stream(
 
 
 @both_modes
-@pytest.mark.parametrize("form", STREAMS)
+@pytest.mark.parametrize("form", [form for form in STREAMS if form != "google stream"])
 def test_abandoned_stream_is_charged_an_estimate(
     charges: Charges, session: Session, server: ModelServer, form: str, is_async: bool
 ) -> None:
@@ -233,6 +233,19 @@ def test_abandoned_stream_is_charged_an_estimate(
     (outcome,) = (charge.facts for charge in charges())
     assert outcome["usage_estimated"]
     assert outcome["tokens_in"] > 0 and 0 < outcome["tokens_out"] < 1000
+
+
+@both_modes
+def test_abandoned_stream_that_is_billed_in_full_is_charged_its_usage(
+    charges: Charges, session: Session, server: ModelServer, is_async: bool
+) -> None:
+    gate, form = threading.Event(), "google stream"
+    server.script = Reply(TEXT, output_tokens=50, gate=gate)
+    run(form, session.wrap(new_client(form, server.url, is_async)), is_async, lambda _: False)
+    gc.collect()
+    gate.set()
+    (outcome,) = (charge.facts for charge in charges())
+    assert (outcome["tokens_out"], outcome.get("usage_estimated")) == (50, None)
 
 
 def test_ending_the_session_reports_and_cuts_an_unread_stream(
