@@ -46,13 +46,17 @@ from dspy._vendor.lm15 import transports
 from support.polling import until
 haltgate.init(budget_usd=1)
 url, body = "https://api.openai.com/v1/chat/completions", b'{"model": "gpt-4o", "messages": []}'
-request = transports.TransportRequest("POST", url, body=body, read_timeout=1)
 
 async def main():
-    try:
-        await getattr(transports, sys.argv[1])().stream(request)
-    except transports.ReadTimeout:
-        pathlib.Path("timed-out").touch()
+    # On a busy machine, a request can time out before the proxy has sent it.
+    seconds = 1
+    while not pathlib.Path("received").exists():
+        request = transports.TransportRequest("POST", url, body=body, read_timeout=seconds)
+        try:
+            await getattr(transports, sys.argv[1])().stream(request)
+        except transports.ReadTimeout:
+            seconds *= 2
+    pathlib.Path("timed-out").touch()
     # The bill is far lower than the hold.
     state = haltgate.current_session().state
     await asyncio.to_thread(until, lambda: 0.99 < float(state().budget_remaining) < 1)
@@ -110,6 +114,7 @@ def test_streams_and_async_calls_of_dspy_are_metered(tmp_path: Path) -> None:
 @pytest.mark.parametrize("transport", ["StdlibTransport", "StdlibAsyncTransport"])
 def test_request_of_dspy_that_times_out_costs_its_bill(transport: str, tmp_path: Path) -> None:
     def script(request: ModelRequest) -> Reply:
+        (tmp_path / "received").touch()
         until((tmp_path / "timed-out").exists)
         return Reply("Hello.")
 
