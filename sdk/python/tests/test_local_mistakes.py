@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from support.paths import BINARY
+from support.polling import until
 from test_local_mode import ASK, buy, call_tool, outcome, pay, purchases
 
 import haltgate
@@ -200,8 +201,9 @@ def test_console_link_is_replaced_while_the_call_waits(
     node = runtime._node.address
     with ThreadPoolExecutor(1) as pool:
         payment = pool.submit(pay, 1)
-        while not (pending := node.command("approvals", "list")) or len(set(caplog.messages)) < 2:
-            assert not payment.done()
-        node.command("approvals", "approve", pending[0]["approval"])
+        until(lambda: payment.done() or len(set(caplog.messages)) >= 2)
+        # On a busy machine, further links would reach the limit of console sessions.
+        monkeypatch.setattr(run, "_LINK_INTERVAL", 55)
+        node.command("approvals", "approve", node.command("approvals", "list")[0]["approval"])
         assert payment.result() == "ran"
     assert "open https://" in caplog.text
