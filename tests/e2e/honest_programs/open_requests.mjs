@@ -1,10 +1,11 @@
 // The JavaScript program of test_open_requests.py, which describes its interface.
 
-import { init } from "../../../sdk/typescript/dist/index.js";
-
 const [action, options] = process.argv.slice(2);
-const { budget_usd: budgetUsd, data_dir: dataDir, guard_file: guardFile } = JSON.parse(options);
-await init({ budgetUsd, dataDir, guardFile });
+if (options !== "null") {
+  const { init } = await import("../../../sdk/typescript/dist/index.js");
+  const { budget_usd: budgetUsd, data_dir: dataDir, guard_file: guardFile } = JSON.parse(options);
+  await init({ budgetUsd, dataDir, guardFile });
+}
 console.log(String(process.pid));
 if (action === "call") {
   console.log(await (await ask()).text());

@@ -55,7 +55,7 @@ SETUPS = [
     *(("python", mode) for mode in ("run", "local", "cluster")),
     *(
         pytest.param(("typescript", mode), marks=pytest.mark.suite("honest-programs"))
-        for mode in ("local", "cluster")
+        for mode in ("run", "local", "cluster")
     ),
 ]
 SUMMARY = re.compile(r"\b20 (calls|model requests) are still open")
