@@ -98,6 +98,8 @@ pub struct CallMetadata<'f> {
     pub in_conversation: bool,
     /// Whether the tool's annotation or name suggests that it only reads.
     pub appears_read_only: bool,
+    /// Whether the call has taken over one that a proxy had allowed, and is not counted again.
+    pub takes_over: bool,
     /// The digest of the call's proposal.
     pub proposal: Option<Digest>,
     /// The properties of the proposal that guards can test.
@@ -336,7 +338,7 @@ maps! {
         9 unprefixed_model, 10 model_aliases,
         16 exceeded_budget, 17 subagent, 18 input_tokens, 19 max_output_tokens, 20 price_table, 21 fallback_price,
         22 hosted_tools, 23 hold, 24 hold_kind, 30 in_conversation, 31 appears_read_only,
-        50 proposal, 80 proposal_summary, 90 remembered,
+        32 takes_over, 50 proposal, 80 proposal_summary, 90 remembered,
     }
     Usage<'f> {
         0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,

@@ -140,7 +140,8 @@ impl Meter {
             output_seen: 0,
             output_bytes: 0,
             error: None,
-            may_reason: request.may_reason,
+            // A stream of the Messages API announces any thinking with a block.
+            may_reason: request.may_reason && !(request.api == Api::Messages && request.is_streamed),
             candidates: request.candidates.into(),
             media_unit: request.media_output_unit(),
             hosted_tool_uses: uses,
@@ -279,12 +280,10 @@ impl Meter {
         usage.output_tokens = if has_output {
             reported_output
         } else {
-            let margin = match (ended_by, self.error) {
-                (EndedBy::Caller, _) => u64::MAX,
-                (EndedBy::Interruption, _) | (_, Some(ProviderError::Other)) => {
-                    self.output_bytes.saturating_sub(self.output_seen)
-                }
-                (EndedBy::Provider | EndedBy::Cancellation, _) => 0,
+            let margin = match ended_by {
+                EndedBy::Caller => u64::MAX,
+                EndedBy::Interruption => self.output_bytes.saturating_sub(self.output_seen),
+                EndedBy::Provider | EndedBy::Cancellation => 0,
             };
             let estimate = self.estimate_output(has_ended, is_event_stream, elapsed, margin);
             let highest = estimate.saturating_add(margin).min(self.held.output_tokens);

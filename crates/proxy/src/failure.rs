@@ -110,15 +110,16 @@ impl Failure {
         if !wait.is_zero() && !message.contains(" resets at ") {
             message += &format!(" The limit resets in {}.", humantime::format_duration(wait));
         }
+        let cause = Some(Box::new(verdict.clone()));
         if verdict.reason_class() == sp::ReasonClass::Temporary {
             return Self {
-                verdict: Some(Box::new(verdict.clone())),
+                verdict: cause,
                 retry_after: Some(wait.max(RETRY_AFTER)),
                 ..Self::new(StatusCode::TOO_MANY_REQUESTS, reason, message)
             };
         }
         Self {
-            verdict: Some(Box::new(verdict.clone())),
+            verdict: cause,
             ..Self::new(StatusCode::PAYMENT_REQUIRED, reason, message)
         }
     }

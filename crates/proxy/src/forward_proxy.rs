@@ -72,7 +72,7 @@ pub async fn handle(
     let mut interrupts = Interrupts {
         disconnected: reply.disconnected.clone(),
         shutdown_deadline: state.shutdown_deadline.child_token(),
-        stop: None,
+        stops: [None, None],
     };
     let result = match destination {
         Ok(destination) if request.method() == Method::CONNECT => {

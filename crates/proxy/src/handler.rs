@@ -33,7 +33,7 @@ use crate::state::State;
 use crate::telemetry::metrics::Labels;
 use crate::token_exchange;
 
-/// The header with the URL of a private proxy, for a client whose base URL must not have the secret.
+/// The header with the URL of a private proxy, for a client whose base URL other users can see.
 pub const PROXY_URL_HEADER: &str = "x-haltgate-proxy-url";
 /// How long `/readyz` waits for a node. It covers a new connection to another region.
 const READY_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -141,6 +141,11 @@ async fn forward(
     };
     if state.is_single_run {
         Box::pin(join_run(state, &mut caller)).await?;
+        // Neither the run's secret nor its tags are meant for the provider.
+        head.headers.remove(PROXY_URL_HEADER);
+        if state.relay.is_none() && sdk.as_ref().is_some_and(|sdk| !passes_through_run(sdk)) {
+            head.headers.remove(TAGS_HEADER);
+        }
     }
     if let Some((relay, session_key)) = &state.relay
         && let Some(path) = relay.central_path(&forwarder.base_url, &target.path)
@@ -177,7 +182,7 @@ async fn forward(
     let mut interrupts = Interrupts {
         disconnected: reply.disconnected.clone(),
         shutdown_deadline: state.shutdown_deadline.child_token(),
-        stop: None,
+        stops: [None, None],
     };
     let pending = state
         .pending_work
@@ -300,11 +305,11 @@ async fn join_run(state: &State, caller: &mut Caller) -> Result<(), Failure> {
         }
         return Ok(());
     };
-    let is_accessible = match check_not_halted(&state.client, id).await {
+    let can_use_sdk_session = match check_not_halted(&state.client, id).await {
         Err(failure) if failure.needs_registration() => false,
         checked => checked.map(|()| true)?,
     };
-    if is_accessible && state.relay.is_none() {
+    if can_use_sdk_session && state.relay.is_none() {
         caller.enclosing_sessions.insert(0, id.clone());
     } else {
         state.totals.record_warning(OTHER_CREDENTIAL_WARNING);

@@ -2,9 +2,9 @@
 //!
 //! Every path through this module that has obtained a hold reports exactly one outcome for it.
 //!
-//! A request is *canceled* if its client disconnects or its session ends. The proxy then closes it
-//! upstream and charges an estimate. If the provider bills the whole answer anyway, the proxy instead
-//! reads that answer in the background, and charges its usage.
+//! A request is *canceled* if its client disconnects, its session ends or its circuit breaker trips.
+//! The proxy then closes it upstream and charges an estimate. If the provider bills the whole answer
+//! anyway, the proxy instead reads that answer in the background, and charges its usage.
 //!
 //! A request for a verdict is never canceled, because the hold of an ALLOW that nobody receives
 //! would be charged when it expires.
@@ -199,8 +199,10 @@ impl<'a> ModelCall<'a> {
                 Err(failure)
                     if self.is_billed_anyway(&failure, is_event_stream && filter.is_generating()) =>
                 {
-                    self.reply
-                        .cut(&failure, filter.error_event(&failure.code, &failure.message));
+                    if is_event_stream || !self.reply.is_for_sdk {
+                        self.reply
+                            .cut(&failure, filter.error_event(&failure.code, &failure.message));
+                    }
                     self.continue_in_background();
                 }
                 relayed => break relayed,
@@ -435,7 +437,7 @@ impl<'a> ModelCall<'a> {
                     return Err(failure);
                 }
                 Err(failure) if self.is_billed_anyway(&failure, request.is_streamed) => {
-                    // A task can outlive the block of its run, and still needs the answer that it pays for.
+                    // An SDK's background task can outlive its session, so it still receives an unstreamed answer.
                     if request.is_streamed || !self.reply.is_for_sdk {
                         self.reply.fail(&failure);
                     }

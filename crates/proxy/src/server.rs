@@ -215,7 +215,8 @@ impl Proxy {
 }
 
 impl ProxyUrls {
-    /// Returns one of the base URLs for a client that sends [`PROXY_URL_HEADER`](crate::PROXY_URL_HEADER).
+    /// Replaces the secret in a base URL with `-`, for a client that sends
+    /// [`PROXY_URL_HEADER`](crate::PROXY_URL_HEADER).
     pub fn without_secret(&self, url: &str) -> String {
         let origin = self.proxy_url.rsplit_once('/').unwrap_or_default().0;
         url.replacen(&self.proxy_url, &format!("{origin}/-"), 1)

@@ -13,7 +13,7 @@ use crate::row::Session;
 use crate::row::call::CallAttribution;
 
 impl Session {
-    /// Returns the project directory of a call that does not name one.
+    /// Returns the session's project directory if a proxy delivers the call.
     pub fn project_dir_of(&self, call: &PreExec) -> Option<&str> {
         self.project_dir.as_deref().filter(|_| call.recipient.is_some())
     }

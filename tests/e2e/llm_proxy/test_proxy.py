@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from decimal import Decimal
+from http.client import IncompleteRead
 from pathlib import Path
 from urllib.request import Request, urlopen
 
@@ -232,8 +233,12 @@ def test_broken_stream_is_charged_by_estimate(
     agent: Agent, server: ModelServer, api: str, fault: Fault
 ) -> None:
     server.script = Reply("One two three.", fault=fault)
-    _, body = agent.send(api, stream=True)
-    assert fault == "no_usage" or '"error"' in body
+    response = agent.open(api, stream=True)
+    if fault == "disconnect":
+        with pytest.raises(IncompleteRead):
+            response.read()
+    else:
+        assert '"error"' in read_rest(response) or fault == "no_usage"
     assert agent.settled_spend() > 0
 
 

@@ -280,8 +280,6 @@ impl Format for Reader {
                 if progress.checks_calls && (self.has_started || self.blocks > 0) {
                     return Err(InvalidResponse::Malformed("a stream starts a second message"));
                 }
-                // From here on, the stream announces any thinking with a block.
-                meter.may_reason &= self.has_started;
                 self.has_started = true;
                 self.read_body(&data["message"], meter);
                 // These counts are provisional, unless the message is complete already.

@@ -138,13 +138,11 @@ impl HaltWatch {
         }
     }
 
-    /// Watches a session for as long as the signal exists.
-    pub fn subscribe(&self, session: &Session) -> StopSignal {
+    /// Watches the session `id` with the credentials of `session`, for as long as the signal exists.
+    pub fn subscribe(&self, session: &Session, id: &str) -> StopSignal {
         let mut identities = self.groups.lock();
         let groups = identities.entry(session.key.digest).or_default();
-        let existing = groups
-            .iter()
-            .find(|group| group.members.lock().contains_key(&session.id));
+        let existing = groups.iter().find(|group| group.members.lock().contains_key(id));
         let existing = existing.or_else(|| {
             groups
                 .iter()
@@ -162,7 +160,7 @@ impl HaltWatch {
         });
         StopSignal {
             settlement_claims: session.settlement_claims.clone(),
-            ..group.subscribe(&session.id)
+            ..group.subscribe(id)
         }
     }
 

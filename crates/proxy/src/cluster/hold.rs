@@ -129,7 +129,7 @@ impl Holds<'_> {
             drop(permit);
             let failure = match result.map(|verdict| (attempt.on_response(&verdict), verdict)) {
                 Ok((Step::Run, verdict)) => {
-                    watch_from(self.halt_watch, &session, &verdict, interrupts);
+                    watch_from(self.halt_watch, (&session, caller), &verdict, interrupts);
                     return Ok(Hold {
                         session,
                         grant: Grant {
@@ -149,7 +149,7 @@ impl Holds<'_> {
                     });
                 }
                 Ok((Step::Wait(wait), verdict)) if !caller.handles_approvals => {
-                    watch_from(self.halt_watch, &session, &verdict, interrupts);
+                    watch_from(self.halt_watch, (&session, caller), &verdict, interrupts);
                     verdicts::wait_for_approval(&session, &mut attempt, wait, interrupts).await?;
                     started = Instant::now();
                     continue;
@@ -264,11 +264,14 @@ impl Hold {
 /// are in effect, so the request need not wait for it.
 fn watch_from(
     halt_watch: &HaltWatch,
-    session: &Session,
+    (session, caller): (&Session, &Caller),
     verdict: &sp::PreExecResponse,
     interrupts: &mut Interrupts,
 ) {
-    let mut stop = halt_watch.subscribe(session);
-    stop.report_stops_after(verdict.log_index);
-    interrupts.stop = Some(stop);
+    let sdk_session = caller.sdk_session.as_ref().filter(|id| **id != session.id);
+    interrupts.stops = [Some(&session.id), sdk_session].map(|id| {
+        let mut stop = halt_watch.subscribe(session, id?);
+        stop.report_stops_after(verdict.log_index);
+        Some(stop)
+    });
 }

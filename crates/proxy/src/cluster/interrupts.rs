@@ -12,22 +12,23 @@ use crate::failure::{DISCONNECTED, Failure};
 pub struct Interrupts {
     pub disconnected: CancellationToken,
     pub shutdown_deadline: CancellationToken,
-    /// Set once the request has a session.
-    pub stop: Option<StopSignal>,
+    /// Set once the request has a session. Under `haltgate run`, an SDK's session is the second.
+    pub stops: [Option<StopSignal>; 2],
 }
 
 impl Interrupts {
     /// Runs `work` until the request is interrupted. If it already is, `work` does not start.
     pub async fn guard<T>(&mut self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-        let stopped = async {
-            match &mut self.stop {
+        let [own, sdk] = self.stops.each_mut().map(|stop| async move {
+            match stop {
                 Some(stop) => stop.stopped().await,
                 None => std::future::pending().await,
             }
-        };
+        });
         tokio::select! {
             biased;
-            failure = stopped => Err(failure),
+            failure = own => Err(failure),
+            failure = sdk => Err(failure),
             () = self.disconnected.cancelled() => Err(disconnected()),
             () = self.shutdown_deadline.cancelled() => {
                 let message = "The Haltgate proxy is shutting down. Send the request again.";
@@ -37,10 +38,10 @@ impl Interrupts {
         }
     }
 
-    /// Ignores a disconnect and the end of the session from now on. A halt still interrupts.
+    /// Ignores a disconnect, the end of the session and its circuit breaker. A halt still interrupts.
     pub fn ignore_cancellation(&mut self) {
         self.disconnected = CancellationToken::new();
-        if let Some(stop) = &mut self.stop {
+        for stop in self.stops.iter_mut().flatten() {
             stop.ignores_abort = true;
         }
     }
@@ -70,7 +71,7 @@ mod tests {
         let mut interrupts = Interrupts {
             disconnected: CancellationToken::new(),
             shutdown_deadline: CancellationToken::new(),
-            stop: None,
+            stops: [None, None],
         };
         interrupts.disconnected.cancel();
         assert_eq!(interrupts.check().unwrap_err().code, DISCONNECTED);

@@ -126,8 +126,7 @@ impl ToolCalls<'_> {
         let request = sp::PreExecRequest {
             session_id: self.session.id.clone(),
             recipient_session_id: self.recipient.to_owned(),
-            // A repeated ID does not identify a call.
-            tool_call_id: id.filter(|_| may_be_reused).unwrap_or_default().to_owned(),
+            tool_call_id: id.unwrap_or_default().to_owned(),
             request_id: derived_id.unwrap_or_else(haltgate_client::call_id),
             attempt: haltgate_client::relay_token(),
             tool_name: call.name.clone(),

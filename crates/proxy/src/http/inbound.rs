@@ -58,7 +58,7 @@ pub struct Caller {
     pub sdk_session: Option<String>,
     /// The IDs of other sessions whose budgets also pay for the calls.
     pub enclosing_sessions: Vec<String>,
-    /// Whether a call that needs approval is refused, because the SDK waits for the decision.
+    /// Whether the SDK waits for the approval of a model call. The proxy then returns HITL at once.
     pub handles_approvals: bool,
     /// The session key, if the client identifies its run.
     pub run: Option<String>,

@@ -175,7 +175,9 @@ impl Reply {
     /// Does the same as [`Self::fail`], but sends `error_event` before it drops the connection. The
     /// provider SDKs raise no error if a stream ends early but properly.
     pub fn cut(&mut self, failure: &Failure, error_event: Bytes) {
-        if matches!(self.progress, Progress::Streaming(..)) && !self.is_for_sdk {
+        // Clients such as Claude Code retry after a broken connection, but not after an error event.
+        let has_event = !self.is_for_sdk && failure.code != "upstream_unavailable";
+        if has_event && matches!(self.progress, Progress::Streaming(..)) {
             self.end(error_event, Ending::FlushThenCut);
         }
         self.fail(failure);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use haltgate_audit::facts::{Adjustment, Map as _, Usage};
+use haltgate_audit::facts::{Adjustment, DecisionInputs, Map as _, Usage};
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{NanoUsd, OrganizationId, Timestamp, Verdict};
 
@@ -75,7 +75,10 @@ impl AuditedUsage {
             ..UsageTotals::default()
         };
         match (entry.kind, entry.verdict) {
-            (Kind::Verdict, Some(Verdict::Allow)) => totals.allowed = 1,
+            (Kind::Verdict, Some(Verdict::Allow)) => {
+                let inputs = DecisionInputs::from_entry(entry);
+                totals.allowed = u64::from(!inputs.is_some_and(|inputs| inputs.metadata.takes_over));
+            }
             (Kind::Verdict, Some(Verdict::Deny)) => totals.denied = 1,
             (Kind::Verdict, Some(Verdict::Hitl)) => totals.approval_requests = 1,
             // Only an adjustment of one organization's money has facts.

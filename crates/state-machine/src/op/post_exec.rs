@@ -155,10 +155,8 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
         // Nothing is held for a call that was never allowed, so there is nothing to release.
         Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
             match report.execution {
-                Execution::NotStarted | Execution::TakenOver => Ok(Some(unchanged)),
-                Execution::Completed | Execution::Paused | Execution::Aborted | Execution::Unknown => {
-                    Err(PreconditionError::CallNotAllowed(number).into())
-                }
+                Execution::NotStarted => Ok(Some(unchanged)),
+                _ => Err(PreconditionError::CallNotAllowed(number).into()),
             }
         }
         _ if is_release_by_other_attempt(report, call) => Ok(Some(Settled {

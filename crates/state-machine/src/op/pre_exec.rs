@@ -71,12 +71,11 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     not_negative_or_unset("estimated_cost", &call.estimate)?;
     let call = &*with_number_and_nonce(ctx, &session, call)?;
     check_shadow_access(ctx, &session, call)?;
-    let named = call.enclosing.as_deref().unwrap_or_default();
-    let mut enclosing = enclosing_runs::paying_sessions(ctx, &call.by, &session, named)?;
+    let named_enclosing = call.enclosing.as_deref().unwrap_or_default();
+    let mut enclosing = enclosing_runs::paying_sessions(ctx, &call.by, &session, named_enclosing)?;
     if let Some(recipient) = call.recipient.as_ref().filter(|id| **id != call.session) {
         ctx.session_for_agent(&call.by, recipient)?;
     }
-    let pending_calls = session.waiting.len();
     // `decided_call` is this call's own row, if it is pending and an approver has decided on it.
     // `same_number_call` is any other stored row with this number. It is usually an attempt of this
     // call that got a transient denial. At most one of the two is set.
@@ -99,24 +98,6 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     // match them again. The sequence number 0 means that no audit entry was written.
     if !is_halted && !is_up_to_date(&path, &budgets, call) {
         return Ok(Reply::Reevaluate(ctx.position(0)));
-    }
-    let earlier = decided_call.as_ref().or(same_number_call.as_ref());
-    let takeover = match earlier {
-        Some(_) => None,
-        None => Takeover::find(ctx, &session, &path, call)?,
-    };
-    let first_check = match &takeover {
-        Some(takeover) => Some(Box::new(takeover.first_check.clone())),
-        None => earlier.and_then(|earlier| earlier.first_check_for_retry(&call.tool, call.digest)),
-    };
-    if let Some(first) = first_check.as_ref().filter(|first| first.session != call.session) {
-        let named = [named, std::slice::from_ref(&first.session)].concat();
-        enclosing = enclosing_runs::paying_sessions(ctx, &call.by, &session, &named)?;
-    }
-    if let Some(takeover) = takeover {
-        takeover.release(ctx, call)?;
-        session = ctx.session_for_agent(&call.by, &call.session)?;
-        path = GuardPath::for_call(&*ctx.rows, &session, call.conversation.is_some())?;
     }
     if let Some(root) = path.root() {
         tree_counters::copy(root, &mut session, &path);
@@ -141,6 +122,34 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     )?;
     if let Some(id) = approval.granted().filter(|_| !is_halted) {
         pending_actions::check_not_revoked(ctx, &PendingAction::Approval(id.clone()))?;
+    }
+    let earlier = approval.pending.as_ref().or(same_number_call.as_ref());
+    let may_take_over = call.recipient.is_none() && call.model_call.is_none();
+    let takeover = match may_take_over && earlier.is_none() {
+        true => Takeover::find(ctx, &session, call)?,
+        false => None,
+    };
+    let first_check = match &takeover {
+        Some(takeover) => Some(Box::new(takeover.first_check.clone())),
+        None if may_take_over => {
+            takeover::first_check_of_repeat(ctx, call, earlier, approval.approval.as_deref())?
+        }
+        None => None,
+    };
+    let is_counted = first_check
+        .as_ref()
+        .is_some_and(|first| first.session == call.session);
+    if let Some(first) = first_check.as_ref().filter(|_| !is_counted) {
+        let named = [named_enclosing, std::slice::from_ref(&first.session)].concat();
+        enclosing = enclosing_runs::paying_sessions(ctx, &call.by, &session, &named)?;
+    }
+    if let Some(takeover) = takeover {
+        takeover.release(ctx, call)?;
+        session = ctx.session_for_agent(&call.by, &call.session)?;
+        path = GuardPath::for_call(&*ctx.rows, &session, call.conversation.is_some())?;
+        if let Some(root) = path.root() {
+            tree_counters::copy(root, &mut session, &path);
+        }
     }
     let (model, balances) = match is_halted {
         true => (None, BudgetCheck::own_only(ctx, call, &session, &path)?),
@@ -178,18 +187,19 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         now: ctx.now(),
         random_draw: u32::from_be_bytes([a, b, c, d]),
         pending_limit_reached: false,
-        is_counted: is_counted(first_check.as_deref(), call),
-        is_approved: false,
+        takes_over: first_check.is_some(),
+        is_counted,
+        has_shared_approval: false,
     };
     let (mut decision, mut inputs) = facts.decide();
-    // An inherited approval only answers a question, and never overrides a denial.
+    // The first check's approval can turn HITL into ALLOW, but never overrides a denial.
     let mut shared_approval = None;
     if decision.verdict == Verdict::Hitl && approval.approval.is_none() {
         let demand = (evaluation.risk.level, balances.demand.cost);
         shared_approval = takeover::shared_approval(ctx, first_check.as_deref(), &path, &decision, demand)?;
     }
     if shared_approval.is_some() {
-        facts.is_approved = true;
+        facts.has_shared_approval = true;
         (decision, inputs) = facts.decide();
     }
     // An ordinary session denies all new calls once too many are pending, which `decide` has
@@ -202,10 +212,6 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     }
     // If only other calls' holds block a model call, it gets no verdict, so that it can wait.
     if let Some(shortage) = shortage.filter(|_| decision.verdict != Verdict::Deny) {
-        // `look_up` may have withdrawn approvals.
-        if session.waiting.len() != pending_calls {
-            ctx.save(session);
-        }
         return Ok(Reply::Refused(Refusal::BudgetHeld(shortage.limit.clone())));
     }
     // A pending call added its labels when it got HITL.
@@ -225,14 +231,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         loop_scope,
         same_number_call: same_number_call.map(|record| record.row),
         first_check,
+        is_counted,
         shared_approval,
     };
     unapplied.execute(ctx, session, balances, approval, nonces, inputs)
-}
-
-/// Returns whether the first check of a call has counted it in the same session.
-fn is_counted(first_check: Option<&FirstCheck>, call: &PreExec) -> bool {
-    first_check.is_some_and(|first| first.session == call.session)
 }
 
 /// Refuses a caller who would get an agent's shadow mode by joining a session of that agent.
@@ -349,6 +351,8 @@ struct UnappliedDecision<'d> {
     /// The stored row with this call's number, unless it is this call's own pending row.
     same_number_call: Option<Call>,
     first_check: Option<Box<FirstCheck>>,
+    /// Whether the first check has counted the call in the same session.
+    is_counted: bool,
     /// The approval of the first check, if the decision relies on it.
     shared_approval: Option<ApprovalId>,
 }
@@ -408,7 +412,7 @@ impl UnappliedDecision<'_> {
                 .or(blocked_by(ctx, &reply.reason, &session, self.path, self.stops)?);
         if session.delegation.is_some() {
             let was_tripped = self.stops.trip.is_some();
-            let counts = verdict == Verdict::Allow && !is_counted(self.first_check.as_deref(), call);
+            let counts = verdict == Verdict::Allow && !self.is_counted;
             tree_counters::count_verdict(ctx, &session, self.path, counts, was_tripped)?;
             // The next call copies the windows from the root again.
             session.counters.windows.clear();
@@ -472,7 +476,7 @@ impl UnappliedDecision<'_> {
         ctx.save(session);
         if let Some(id) = recipient {
             let mut recipient = ctx.require::<Session>(id)?;
-            takeover::offer(ctx, &mut recipient, call, previous_call)?;
+            takeover::record_delivery(ctx, &mut recipient, call, previous_call)?;
             ctx.save(recipient);
         }
         if let (Reason::ApprovalVoid, Some(id)) = (&reply.reason, &reply.approval_id) {
@@ -542,7 +546,7 @@ impl UnappliedDecision<'_> {
         balances.hold(ctx, self.path)?;
         nonces.add(self.call.nonce);
         ctx.save(nonces);
-        if !is_counted(self.first_check.as_deref(), self.call) {
+        if !self.is_counted {
             count_allowed_call(session, self.call, self.path, ctx.now());
         }
         session.cancel_success(&self.call.tool);

@@ -194,18 +194,6 @@ impl Call {
         })
     }
 
-    /// Returns the first check for a retry with this tool and digest, unless the verdict was final.
-    pub(crate) fn first_check_for_retry(
-        &self,
-        tool: &ToolName,
-        digest: Option<Digest>,
-    ) -> Option<Box<FirstCheck>> {
-        let is_retry = matches!(self.phase, Phase::AwaitingApproval | Phase::DeniedRetryable);
-        self.first_check
-            .clone()
-            .filter(|_| is_retry && self.tool == *tool && self.digest == digest)
-    }
-
     /// Returns whether the call is [exclusive](CallOwner::is_exclusive).
     pub fn is_exclusive(&self) -> bool {
         self.owner.as_ref().is_some_and(|owner| owner.is_exclusive)

@@ -413,7 +413,14 @@ impl<'c> BudgetCheck<'c> {
         let margin = match view.unit() {
             Unit::Calls => {
                 view.row.charge(needed, 0);
-                return None;
+                // Only a takeover refunds a call.
+                return self.call.recipient.is_some().then(|| HoldCharge {
+                    balance: view.id(),
+                    counts: true,
+                    open: 0,
+                    charged: needed,
+                    argument_value: None,
+                });
             }
             _ if view.is_rate_limit() => 0,
             Unit::Usd => self.demand.margin.nanos(),

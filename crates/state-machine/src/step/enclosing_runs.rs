@@ -1,8 +1,8 @@
 //! Finds the budgets of the *enclosing sessions* that a call names (section 14.1 of the
 //! specification).
 //!
-//! A program can nest runs, and the budget of an outer run covers the runs inside it. The call holds
-//! these balances together with its own. Nothing else about an enclosing session applies to the
+//! A program can nest runs, and the budget of an outer run covers the runs inside it. The call's cost
+//! is held on these balances and on its own. Nothing else about an enclosing session applies to the
 //! call, so it does not matter whether that session is still open.
 
 use haltgate_decision::SessionId;

@@ -330,10 +330,12 @@ pub(crate) struct CallFacts<'a> {
     /// Whether the session has the maximum number of pending calls, so that the call is denied
     /// instead of requiring approval.
     pub pending_limit_reached: bool,
+    /// Whether the call has taken over an earlier check.
+    pub takes_over: bool,
     /// Whether an earlier check has counted the call toward the session's limits on calls.
     pub is_counted: bool,
     /// Whether the approval of an earlier check applies to the call.
-    pub is_approved: bool,
+    pub has_shared_approval: bool,
 }
 
 impl CallFacts<'_> {
@@ -411,6 +413,7 @@ impl CallFacts<'_> {
     fn call_metadata(&self) -> CallMetadata<'_> {
         let evaluation = self.evaluation;
         CallMetadata {
+            takes_over: self.takes_over,
             inspectors: evaluation.inspectors,
             signals: evaluation.findings.signals,
             rules: evaluation.hits.clone(),
@@ -481,7 +484,7 @@ impl CallFacts<'_> {
             transition: self
                 .approval
                 .transition
-                .or(self.is_approved.then_some(Transition {
+                .or(self.has_shared_approval.then_some(Transition {
                     original_nonce: Some(call.nonce),
                     ..UNBOUND_TRANSITION
                 })),

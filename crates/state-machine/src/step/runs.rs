@@ -112,7 +112,7 @@ pub(crate) fn of_session_id(ctx: &ApplyContext<'_>, id: &SessionId) -> Result<Op
     run.map_or(Ok(None), |run| ctx.find(&run))
 }
 
-/// Deletes the balance of a deleted session, unless it still has the current spend of a run's budget.
+/// Deletes the balance of a deleted session, unless its run still uses it for the run's budget.
 pub(crate) fn remove_unused_balance(ctx: &mut ApplyContext<'_>, id: &SessionId) -> Result<(), Fault> {
     let Some(balance) = ctx.find::<Balance>(&BalanceId::session(id))? else {
         return Ok(());

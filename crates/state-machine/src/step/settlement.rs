@@ -37,7 +37,7 @@ pub(crate) enum SettlementKind {
     WithoutUsage,
     /// A final report that releases the hold, because the tool paused or never started.
     Released,
-    /// The release of a hold that a second check of the same call takes again.
+    /// The release of a hold because a second check has taken over the call.
     TakenOver,
     /// The expiry of the hold, or a partial report after that.
     Expired,

@@ -6,11 +6,12 @@
 //! caller must not be able to switch its check off. The second check therefore *takes over* the call:
 //! it releases the first one's hold and is decided like any other call, with these exceptions.
 //!
-//! - The session's limits on the number and rate of calls have already counted it.
-//! - It needs no new approval if the first check had one.
+//! - If both checks use the same session, its limits on the number and rate of calls count the call once.
+//! - It can reuse the first check's [approval](shared_approval).
 
 use haltgate_decision::{ApprovalId, Decision, NanoUsd, Reason};
 
+use crate::active_halts::ActiveHalts;
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Execution, PostExec, PreExec};
 use crate::guard::applicable_guards::GuardPath;
@@ -20,8 +21,8 @@ use crate::row::call::{DELIVERED_CALLS_MAX, DeliveredCall, FirstCheck};
 use crate::row::{Approval, Call, Fault, Hold, LastCall, Phase, Record, Session};
 
 /// Lists a call that the proxy is about to deliver in the session of its `recipient`, who can then
-/// take it over. `previous_call` preceded it in its history.
-pub(super) fn offer(
+/// take it over. `previous_call` is the last call before it, which a takeover restores in the history.
+pub(super) fn record_delivery(
     ctx: &ApplyContext<'_>,
     recipient: &mut Session,
     call: &PreExec,
@@ -50,33 +51,29 @@ pub(super) struct Takeover {
 
 impl Takeover {
     /// Finds the oldest delivered call that best matches `call`.
-    pub fn find(
-        ctx: &ApplyContext<'_>,
-        session: &Session,
-        path: &GuardPath,
-        call: &PreExec,
-    ) -> Result<Option<Self>, Fault> {
-        if call.recipient.is_some() || call.model_call.is_some() {
-            return Ok(None);
-        }
-        let candidates = open_calls(ctx, session)?.into_iter();
-        let matches =
-            candidates.filter_map(|(entry, first)| Some((Match::of(&entry, &first, call)?, entry, first)));
+    pub fn find(ctx: &ApplyContext<'_>, session: &Session, call: &PreExec) -> Result<Option<Self>, Fault> {
+        let candidates = open_calls(ctx, session)?;
+        // Some model servers repeat an ID, which then identifies no call.
+        let with_id = candidates
+            .iter()
+            .filter(|(entry, _)| entry.tool_call_id == call.tool_call_id);
+        let id = call.tool_call_id.filter(|_| with_id.count() <= 1);
+        let matches = candidates.into_iter().filter_map(|(entry, first)| {
+            Some((Match::of(entry.tool_call_id.zip(id), &first, call)?, entry, first))
+        });
         let Some((kind, entry, first)) = matches.min_by_key(|(kind, ..)| *kind) else {
             return Ok(None);
         };
-        let is_usable = ctx
-            .require::<Session>(&entry.session)?
-            .is_usable_by(&entry.session, &call.by);
-        if !is_usable || !first.has_credential_tags_of(&call.by) {
+        let owner = ctx.require::<Session>(&entry.session)?;
+        let is_usable = owner.is_usable_by(&owner.id, &call.by) && first.has_credential_tags_of(&call.by);
+        // A caller must not be able to release a hold that is charged even if the tool never starts.
+        if !is_usable || ctx.require::<Hold>(&first.id)?.at_least {
             return Ok(None);
         }
-        let shares_approval = match kind {
-            // A false ID deceives only the caller itself, unless a tool relies on the call's ticket.
-            Match::Id => path.effective().ticket_ttl.is_none() || has_same_arguments(&first, call),
-            Match::Arguments => true,
-            Match::Tool => false,
-        };
+        let is_halted = ActiveHalts::load(&*ctx.rows, &owner, Some(&owner.id))?
+            .halt
+            .is_some();
+        let shares_approval = kind != Match::Tool && owner.agent == session.agent && !is_halted;
         let first_check = FirstCheck {
             session: entry.session.clone(),
             approval: first.approval.clone().filter(|_| shares_approval),
@@ -93,9 +90,6 @@ impl Takeover {
         let DeliveredCall {
             session: id, number, ..
         } = &self.entry;
-        let mut hold = ctx.require::<Hold>(&self.first.id)?;
-        hold.at_least = false;
-        ctx.save(hold);
         let session = ctx.require::<Session>(id)?;
         let path = GuardPath::for_session(&*ctx.rows, &session)?;
         let report = PostExec {
@@ -103,7 +97,7 @@ impl Takeover {
             ..PostExec::new(call.by.clone(), id.clone(), *number, Execution::TakenOver)
         };
         settle_call(ctx, &report, session, self.first, &path)?;
-        // If the two checks name the tool differently, the first would hide the repeats of the second.
+        // If the two checks name the tool differently, the first would reset the second's repeat count.
         let mut session = ctx.require::<Session>(id)?;
         let last_call = &mut session.histories.containing(*number).last_call;
         if last_call.as_ref().is_some_and(|last| last.call_number == *number) {
@@ -121,16 +115,17 @@ enum Match {
     Id,
     /// By the tool and its arguments.
     Arguments,
-    /// By the tool alone, as if a function has added default arguments.
+    /// By the tool alone, for example because a function has added default arguments.
     Tool,
 }
 
 impl Match {
-    fn of(entry: &DeliveredCall, first: &Call, call: &PreExec) -> Option<Self> {
-        match entry.tool_call_id.zip(call.tool_call_id) {
+    fn of(ids: Option<(u64, u64)>, first: &Call, call: &PreExec) -> Option<Self> {
+        match ids {
             Some((delivered, new)) if delivered == new => Some(Self::Id),
             _ if has_same_arguments(first, call) => Some(Self::Arguments),
-            _ => (first.tool == call.tool).then_some(Self::Tool),
+            Some(_) => None,
+            None => (first.tool == call.tool).then_some(Self::Tool),
         }
     }
 }
@@ -153,8 +148,38 @@ fn open_calls(
     Ok(open)
 }
 
-/// Returns the first check's approval if it answers the question in `decision`. It does not if the
-/// call now has a higher `level`, or exceeds a budget with a higher `cost` than was approved.
+/// Returns the first check of a call that repeats a second check. That check is either the `earlier`
+/// row with the call's number, or the call for which `approval` was requested.
+pub(super) fn first_check_of_repeat(
+    ctx: &ApplyContext<'_>,
+    call: &PreExec,
+    earlier: Option<&Record<Call>>,
+    approval: Option<&Approval>,
+) -> Result<Option<Box<FirstCheck>>, Fault> {
+    let is_open = |row: &Call| matches!(row.phase, Phase::AwaitingApproval | Phase::DeniedRetryable);
+    if let Some(earlier) = earlier {
+        return Ok(earlier
+            .first_check
+            .clone()
+            .filter(|_| is_open(earlier) && has_same_arguments(earlier, call)));
+    }
+    let Some(approval) = approval else {
+        return Ok(None);
+    };
+    let pending = ctx.find::<Call>(&(call.session.clone(), approval.call_number))?;
+    let first_check = pending.filter(|row| is_open(row) && row.tool == call.tool);
+    Ok(first_check.and_then(|row| row.row.first_check).map(|first| {
+        Box::new(FirstCheck {
+            approval: None,
+            ..*first
+        })
+    }))
+}
+
+/// Returns the first check's approval if it has not expired, and was requested for one of the reasons in
+/// `decision`. It does not suffice for a higher `level`, or for a higher `cost` that exceeds a budget.
+///
+/// It never suffices for a ticket, because others rely on that and the caller describes both checks.
 pub(super) fn shared_approval(
     ctx: &ApplyContext<'_>,
     first_check: Option<&FirstCheck>,
@@ -165,11 +190,14 @@ pub(super) fn shared_approval(
     let Some(id) = first_check.and_then(|first| first.approval.as_ref()) else {
         return Ok(None);
     };
-    let mut reasons = decision.also.iter().chain([&decision.reason]);
-    let exceeds_budget =
-        reasons.any(|reason| matches!(reason, Reason::BudgetExhausted | Reason::BudgetOverrun));
+    let applies = |reason: &Reason| decision.reason == *reason || decision.also.contains(reason);
+    let exceeds_budget = applies(&Reason::BudgetExhausted) || applies(&Reason::BudgetOverrun);
     let approval = ctx.find::<Approval>(id)?.filter(|approval| {
-        !levels::is_void(path, Some(approval), level) && (cost <= approval.estimate || !exceeds_budget)
+        path.effective().ticket_ttl.is_none()
+            && ctx.now() < approval.expires_at
+            && applies(&approval.reason)
+            && !levels::is_void(path, Some(approval), level)
+            && (cost <= approval.estimate || !exceeds_budget)
     });
     Ok(approval.map(|approval| approval.id))
 }
