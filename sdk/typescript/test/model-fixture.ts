@@ -26,7 +26,7 @@ const SERVER = fileURLToPath(new URL("../../../tests/support/model_server.py", i
 // Each request states its own reply in a header. A reply with `above` rejects higher output limits.
 // One with `after_tool` calls a tool, and uses those fields for the next request.
 // One with `attempts` uses the fields of each item for one request, in order.
-// One with `subagent` starts a subagent.
+// One with `subagent` starts a subagent. `tool_call` has the name and the arguments of a call.
 const SCRIPT = `
 import json
 remaining = {}
@@ -40,6 +40,8 @@ def script(request):
         reply.update(later)
     elif later:
         reply["tool_calls"] = [ToolCall("Glob", {"pattern": "*"})]
+    if call := reply.pop("tool_call", None):
+        reply["tool_calls"] = [ToolCall(*call)]
     if reply.pop("subagent", False):
         task = {"description": "Help", "prompt": "Help.", "run_in_background": False}
         reply["tool_calls"] = [ToolCall("Agent", task)]
