@@ -92,6 +92,8 @@ pub(crate) struct Meter {
     error: Option<ProviderError>,
     /// Whether the request or the response shows that the model may reason.
     pub may_reason: bool,
+    /// Such a stream reports its input before any output, and announces any thinking with a block.
+    is_messages_stream: bool,
     candidates: u64,
     /// The unit of the audio or image output that the request asks for.
     media_unit: Option<&'static str>,
@@ -119,6 +121,7 @@ impl Meter {
         if request.api == Api::ChatCompletions && request.usage_details.contains_key("web_searches") {
             uses.insert("web_searches", 1);
         }
+        let is_messages_stream = request.api == Api::Messages && request.is_streamed;
         Meter {
             provider: request.provider,
             ignores_response_model: request.ignores_response_model,
@@ -140,8 +143,8 @@ impl Meter {
             output_seen: 0,
             output_bytes: 0,
             error: None,
-            // A stream of the Messages API announces any thinking with a block.
-            may_reason: request.may_reason && !(request.api == Api::Messages && request.is_streamed),
+            may_reason: request.may_reason && !is_messages_stream,
+            is_messages_stream,
             candidates: request.candidates.into(),
             media_unit: request.media_output_unit(),
             hosted_tool_uses: uses,
@@ -258,7 +261,12 @@ impl Meter {
         let has_input = reported.input_tokens > 0;
         let is_plausible = reported_output > 0 || (has_input && self.output_seen == 0);
         let has_output = has_ended && self.is_report_current && is_plausible;
+        let has_not_started = self.is_messages_stream
+            && self.reported.is_none()
+            && self.output_seen == 0
+            && (self.error.is_some() || ended_by == EndedBy::Cancellation);
         let may_be_provoked = match self.error {
+            _ if has_not_started => false,
             Some(ProviderError::Other) => true,
             Some(ProviderError::Overload) => self.output_seen > 0,
             None => !has_ended && (self.output_seen > 0 || elapsed >= INPUT_ASSUMED_READ_AFTER),
@@ -277,7 +285,7 @@ impl Meter {
         if self.has_hosted_tools && !has_output && charges_max_input {
             usage.input_tokens = usage.input_tokens.max(context_window);
         }
-        usage.output_tokens = if has_output {
+        usage.output_tokens = if has_output || has_not_started {
             reported_output
         } else {
             let margin = match ended_by {

@@ -91,7 +91,7 @@ function settings(options: Options): Options["settings"] {
 type Prompts = AsyncIterable<SDKUserMessage>;
 
 /**
- * Starts a query, and returns a view of it whose messages have passed through `child`.
+ * Starts a query, and returns a wrapper that shows each message to `child` first.
  *
  * Claude Code does not wait for the application to read its messages, so they are observed as they
  * arrive. They wait for the application here, as they otherwise would in the SDK's own queue.

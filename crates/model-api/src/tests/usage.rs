@@ -321,6 +321,20 @@ fn error_before_any_output_is_charged_the_highest_input_unless_it_is_an_overload
 }
 
 #[test]
+fn messages_stream_that_is_canceled_before_its_start_is_charged_no_output() {
+    let thinking = request(
+        Messages,
+        json!({"stream": true, "thinking": {"type": "adaptive"}}),
+    );
+    let filter = ResponseFilter::new(&thinking, LIMIT, true, true);
+    let output = |ended_by| filter.usage(Duration::ZERO, ended_by, 0).output_tokens;
+    assert_eq!(
+        (output(EndedBy::Cancellation), output(EndedBy::Provider)),
+        (0, 128)
+    );
+}
+
+#[test]
 fn interruption_is_charged_for_each_byte_of_output() {
     let mut filter = stream_filter(ChatCompletions);
     let events = vec![chat_delta(json!({"content": "qaxz"})); 100];

@@ -71,7 +71,7 @@ def find(method: str, url: str, is_upgrade: bool = False) -> Target | None:
     prefix = max((each for each in named if f"{url}/".startswith(f"{each}/")), key=len, default="")
     if prefix and not (id := id or named[prefix]):
         return None
-    # An adapter or a model call counts the requests whose API Haltgate does not know.
+    # Inside an adapter or `model_call`, a request to an unknown API is charged its reported usage.
     ignores_unknown = is_free or bool((step or call) and not wrapped)
     route, is_guess = _find_route(method, url, id, ignores_unknown)
     if not route:

@@ -108,7 +108,7 @@ class ModelCall:
         """The cluster's verdict, or `None` until one has been received."""
         self._session, self._fields, self._request, self._wait = session, fields, request, wait
         self._outcome: dict[str, Any] | None = None
-        # The HTTP layer sends the one request that takes this directly, and meters any other.
+        # The request that acquires this permit bypasses the proxy. All others are metered.
         self._request_permit = threading.Lock()
         self._rate_limit_wait = 0.0
         self._pid = os.getpid()
