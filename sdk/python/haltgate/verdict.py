@@ -50,10 +50,6 @@ class Verdict:
     """Whether an earlier attempt with this ID got the same verdict, so the tool may have run."""
     max_output_tokens: int = 0
     """For an allowed model call, the output limit that the reserved budget covers."""
-    covered_input_tokens: int = 0
-    """For a model call whose worst case is not reserved, the input tokens that are."""
-    forward_unchanged: bool = False
-    """Whether shadow mode lets a model request be sent without added limits."""
     hold_ttl_ms: int = 0
     """For an allowed call, the time in milliseconds after which its reservation expires."""
     await_report: bool = False

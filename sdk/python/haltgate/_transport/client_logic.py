@@ -396,8 +396,6 @@ def parse_verdict(body: Any, request_id: str) -> Verdict:
         audit_sequence=body["audit_sequence"],
         replayed=bool(body["replayed"]),
         max_output_tokens=int(body.get("max_output_tokens") or 0),
-        forward_unchanged=body.get("forward_unchanged") is True,
-        covered_input_tokens=int(body.get("covered_input_tokens") or 0),
         hold_ttl_ms=int(body.get("hold_ttl_ms") or 0),
         await_report=body.get("await_report") is True,
         balance=_parse_balance(body["balance"]) if body.get("balance") else None,
