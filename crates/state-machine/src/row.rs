@@ -59,7 +59,9 @@ use budget::{BudgetNumber, Override, SharedBudgetIndex};
 pub use budget_hold::Hold;
 pub use budget_id::{BalanceId, BalanceKey, BudgetId, BudgetTarget};
 pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, CallOwner, LISTED_REPORTS_MAX, Phase};
-pub use call_history::{CallHistories, CallHistory, LastCall, SUBAGENTS_MAX};
+pub use call_history::{
+    CallHistories, CallHistory, DELIVERED_CALLS_MAX, DeliveredCall, LastCall, SUBAGENTS_MAX,
+};
 pub use channel::StoredChannel;
 pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm, Retention};

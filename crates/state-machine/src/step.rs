@@ -23,6 +23,7 @@ pub(crate) mod model_call;
 pub(crate) mod outcomes;
 pub(crate) mod overdraft;
 pub(crate) mod pending_actions;
+pub(crate) mod report;
 pub(crate) mod retry;
 pub(crate) mod revocation;
 pub(crate) mod run_limits;

@@ -517,11 +517,16 @@ fn required_crates(name: &str) -> io::Result<BTreeSet<String>> {
 #[test]
 fn cli_prints_only_through_output_module() {
     /// Expressions that redirect or read the output of a child process.
-    const CHILD_OUTPUT: [&str; 4] = [
+    const CHILD_OUTPUT: [&str; 9] = [
         "?.stdout",
+        "?.stderr",
+        "child.stdout",
+        "child.stderr",
         "output.stdout",
         "process.stdout",
-        ".stdout(Stdio::piped()).stderr(log)",
+        ".stdout(Stdio::piped())",
+        ".stderr(Stdio::piped())",
+        ".stderr(log)",
     ];
 
     let mut files = Vec::new();

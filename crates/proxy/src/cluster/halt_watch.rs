@@ -41,6 +41,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_millis(5_500);
 /// The shortest time between two streams, during which new sessions are collected. It is repeated
 /// for each hundred sessions, because the node reads all of them for a new stream.
 const REOPEN_DELAY: Duration = Duration::from_millis(25);
+/// An attempt that takes longer than this shows that the process was suspended.
+const SUSPENDED_AFTER: Duration = OPEN_TIMEOUT.saturating_add(Duration::from_secs(1));
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The longest time without a stream while a node refuses it, which a caller could provoke in order
 /// to miss a halt.
@@ -167,14 +169,17 @@ impl HaltWatch {
     /// Keeps a stream open for a group until the group is empty.
     async fn run(self, identity: Digest, group: Arc<Group>, client: Client) {
         let (mut events, mut connected, mut linger) = (None, Instant::now(), LINGER);
-        let mut refused: Option<Instant> = None;
+        let (mut refused, mut may_retry): (Option<Instant>, _) = (None, true);
         while let Some(sessions) = self.remove_idle(identity, &group, linger) {
             let delay = REOPEN_DELAY * u32::try_from(sessions.len().div_ceil(100)).unwrap_or(1);
-            let open = timeout(OPEN_TIMEOUT, group.open(&client, sessions));
+            let (started, open) = (
+                Instant::now(),
+                timeout(OPEN_TIMEOUT, group.open(&client, sessions)),
+            );
             let opened = group.follow_during(&mut events, open).await;
             match opened.unwrap_or_else(|_| Err(Status::unavailable("the watch for halts timed out"))) {
                 Ok(opened) => {
-                    (events, refused) = (Some(opened), None);
+                    (events, refused, may_retry) = (Some(opened), None, true);
                     group.follow_during(&mut events, sleep(delay)).await;
                     tokio::select! {
                         () = group.follow(&mut events) => {}
@@ -183,6 +188,8 @@ impl HaltWatch {
                     }
                     (connected, linger) = (Instant::now(), LINGER);
                 }
+                // This timeout says nothing about the cluster, and the next stream reports any halt.
+                Err(_) if may_retry && started.elapsed() > SUSPENDED_AFTER => may_retry = false,
                 Err(status) => {
                     let failure = Failure::from(status);
                     refused = refused.or_else(|| failure.is_overload.then(Instant::now));

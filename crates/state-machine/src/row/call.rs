@@ -9,7 +9,6 @@ use haltgate_decision::{
 };
 
 use crate::principal::Principal;
-use crate::row::call_history::LastCall;
 use crate::row::key::CallFingerprint;
 use crate::row::outcome::{CallState, Supervision};
 use crate::row::reply::VerdictReply;
@@ -29,8 +28,6 @@ pub const CALL_JUMP_MAX: u64 = 1_000_000;
 /// the call's row. Further reports are accepted, and their idempotency records are deleted with the
 /// session instead of the call.
 pub const LISTED_REPORTS_MAX: usize = 256;
-/// The most [delivered calls](DeliveredCall) that a session lists, because each new call reads them.
-pub const DELIVERED_CALLS_MAX: usize = 64;
 
 haltgate_decision::stored! {
     /// A call that has received a verdict.
@@ -80,23 +77,11 @@ haltgate_decision::stored! {
         19 attribution: Option<Box<CallAttribution>>,
         /// The enclosing sessions of a model call without an ALLOW, which pay if it reports usage.
         30 enclosing: Option<Vec<SessionId>>,
-        /// Set if the call has taken over a [delivered](DeliveredCall) one.
+        /// Set if the call has taken over a call that a proxy has delivered.
         31 first_check: Option<Box<FirstCheck>>,
     }
 
-    /// A tool call that the LLM proxy has allowed, and that a hook or an SDK may check again.
-    pub struct DeliveredCall {
-        /// The session in which the proxy made the call.
-        0 session: SessionId,
-        /// The call's number in that session.
-        1 number: u64,
-        /// A fingerprint of the model provider's ID for the call.
-        2 tool_call_id: Option<u64>,
-        /// The call that preceded it in its history.
-        3 previous_call: Option<LastCall>,
-    }
-
-    /// What a call inherits from the [delivered call](DeliveredCall) that it has taken over.
+    /// What a call inherits from the delivered call that it has taken over.
     pub struct FirstCheck {
         /// The session that has counted the call, and whose run budget also pays for it.
         0 session: SessionId,

@@ -15,7 +15,7 @@
 use std::borrow::Cow;
 
 use haltgate_decision::breaker::loops::LoopState;
-use haltgate_decision::{Digest, RecentCall, ToolName};
+use haltgate_decision::{Digest, RecentCall, SessionId, ToolName};
 
 /// The maximum number of subagents with their own history in one session. The histories are part of
 /// the session's row, which is written for every call.
@@ -23,6 +23,9 @@ pub const SUBAGENTS_MAX: usize = 16;
 /// The approximate size of the recent calls that the subagents keep between their turns. One call
 /// can rewrite the rows of nine sessions. The default detectors keep a small fraction of this.
 const SUBAGENT_CALL_BYTES_MAX: usize = 96 << 10;
+
+/// The most [delivered calls](DeliveredCall) that a session lists, because each new call reads them.
+pub const DELIVERED_CALLS_MAX: usize = 64;
 
 haltgate_decision::stored! {
     /// The call histories of a session.
@@ -45,6 +48,18 @@ haltgate_decision::stored! {
         2 recent_numbers: Vec<u64>,
         /// The state of loop detection, if a guard enables it.
         3 loop_state: Option<LoopState>,
+    }
+
+    /// A tool call that the LLM proxy has allowed, and that a hook or an SDK may check again.
+    pub struct DeliveredCall {
+        /// The session in which the proxy made the call.
+        0 session: SessionId,
+        /// The call's number in that session.
+        1 number: u64,
+        /// A fingerprint of the model provider's ID for the call.
+        2 tool_call_id: Option<u64>,
+        /// The call that preceded it in its history.
+        3 previous_call: Option<LastCall>,
     }
 
     /// The last allowed call in a history.

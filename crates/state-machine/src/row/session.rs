@@ -16,8 +16,7 @@ use haltgate_decision::{
 use crate::owner::Owner;
 use crate::principal::Principal;
 use crate::row::budget_hold::HeldTotals;
-use crate::row::call::DeliveredCall;
-use crate::row::call_history::CallHistories;
+use crate::row::call_history::{CallHistories, DeliveredCall};
 use crate::row::cluster::Cluster;
 use crate::row::conversation::Conversations;
 use crate::row::copy_on_write::CopyOnWrite;

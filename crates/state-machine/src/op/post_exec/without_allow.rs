@@ -12,7 +12,6 @@ use haltgate_decision::session_labels::LABELS_MAX;
 use haltgate_decision::tool_catalog::Tool;
 use haltgate_decision::{NanoUsd, Reason};
 
-use super::{fee, stated_cost, tokens};
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::budget::session_balances::own_available;
 use crate::command::{Execution, PostExec};
@@ -21,6 +20,7 @@ use crate::row::reply::Settled;
 use crate::row::usage::UsageName;
 use crate::row::{Call, Record, Session, UsageTotals};
 use crate::step::call_retention::close_call;
+use crate::step::report::{fee, stated_cost, tokens};
 use crate::step::{denied_usage, labels, usage};
 
 /// Returns whether the report says that a tool ran without an ALLOW, and has no cost. It must name

@@ -16,9 +16,11 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Execution, PostExec, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::levels;
-use crate::op::post_exec::settle_call;
-use crate::row::call::{DELIVERED_CALLS_MAX, DeliveredCall, FirstCheck};
-use crate::row::{Approval, Call, Fault, Hold, LastCall, Phase, Record, Session};
+use crate::row::call::FirstCheck;
+use crate::row::{
+    Approval, Call, DELIVERED_CALLS_MAX, DeliveredCall, Fault, Hold, LastCall, Phase, Record, Session,
+};
+use crate::step::report::settle_call;
 
 /// Lists a call that the proxy is about to deliver in the session of its `recipient`, who can then
 /// take it over. `previous_call` is the last call before it, which a takeover restores in the history.
