@@ -165,7 +165,9 @@ def _connection(upstream: str, no_proxy: str, env: Mapping[str, str]) -> dict[st
 def _denial(error: str) -> Denied | None:
     """Returns the denial that an error message of Claude Code quotes, if there is one."""
     if match := _REFUSAL.search(error):
-        is_stop = " 402" in error and not match[1].startswith(("escalation:", "policy"))
+        # A stream that the proxy cuts has no status.
+        is_final = " 402" in error or match[0].startswith("Haltgate stopped")
+        is_stop = is_final and not match[1].startswith(("escalation:", "policy"))
         kind = RunStopped if is_stop else Denied
         return kind(match[0], reason=match[1], model_message=match[0])
     match = _OUTAGE.search(error)

@@ -23,6 +23,7 @@ from support.model_server import ModelServer, Reply, ToolCall
 from support.polling import until
 
 import haltgate
+from haltgate._adapters import claude_process
 from haltgate.claude_agent import guard
 
 pytestmark = pytest.mark.suite("frameworks", environment="claude-agent")
@@ -259,6 +260,11 @@ def test_halt_ends_a_running_request(tmp_path: Path) -> None:
     with ModelServer(Reply(TEXT, fault="stall", fault_after=50)) as server, haltgate.run() as run:
         asyncio.run(main())
     assert len(server.requests) == 1
+
+
+def test_halt_without_a_status_is_a_stop() -> None:
+    error = "API Error: Haltgate stopped this request (run_halted:session). It is engaged."
+    assert isinstance(claude_process._denial(error), haltgate.RunStopped)
 
 
 def test_denial_for_a_subagent_ends_the_turn(tmp_path: Path) -> None:
