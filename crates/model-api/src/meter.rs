@@ -264,7 +264,7 @@ impl Meter {
         let has_not_started = self.is_messages_stream
             && self.reported.is_none()
             && self.output_seen == 0
-            && (self.error.is_some() || ended_by == EndedBy::Cancellation);
+            && matches!(ended_by, EndedBy::Provider | EndedBy::Cancellation);
         let may_be_provoked = match self.error {
             _ if has_not_started => false,
             Some(ProviderError::Other) => true,

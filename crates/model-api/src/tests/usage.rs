@@ -329,7 +329,7 @@ fn messages_stream_that_is_canceled_before_its_start_is_charged_no_output() {
     let filter = ResponseFilter::new(&thinking, LIMIT, true, true);
     let output = |ended_by| filter.usage(Duration::ZERO, ended_by, 0).output_tokens;
     assert_eq!(
-        (output(EndedBy::Cancellation), output(EndedBy::Provider)),
+        (output(EndedBy::Cancellation), output(EndedBy::Interruption)),
         (0, 128)
     );
 }
