@@ -145,9 +145,12 @@ async fn newly_elected_leader_can_transfer_leadership() {
     cluster.set_budget("org/acme", "1000.00");
     // Build a long log first. With a short log, every follower counts as caught up.
     let load = Load::start(&cluster, load_config());
-    cluster.wait_for("the log to grow", || {
-        (cluster.status(0, false)?["applied_index"].as_u64()? > 1_100).then_some(())
-    });
+    // Each step has its own timeout, so that a slow machine only has to make progress.
+    for index in (100..=1_100).step_by(100) {
+        cluster.wait_for("the log to grow", || {
+            (cluster.status(0, false)?["applied_index"].as_u64()? > index).then_some(())
+        });
+    }
     load.stop().await;
     // Slow down the disks, and then ask each new leader to transfer its leadership immediately.
     // With `to_raft_id` set to 0, the leader chooses the target.
