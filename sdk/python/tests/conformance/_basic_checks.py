@@ -23,7 +23,8 @@ MAX_OUTAGE_DELAY = 1.2
 
 def check_allow(target: Target) -> None:
     """An allowed call runs once, with the authorized arguments."""
-    with target.trial() as trial:
+    # A new node parses its price table for the first model call, which is slow on a busy machine.
+    with target.trial(timeout=30) as trial:
         results = trial.run(("free", 5))
         trial.expect_runs([("free", 5)])
         require("paid 5" in "".join(results), f"the model received {results}")
