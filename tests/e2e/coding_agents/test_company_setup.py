@@ -42,6 +42,8 @@ def company(model: ModelServer) -> Iterator[IssuerCluster]:
         cluster.set_issuer("company", issuer.login_settings(proxy_url=proxy.url))
         cluster.set_budget("org/acme", "1000")
         cluster.put_guard(GUARD)
+        # Parsing the price table can take longer than the proxy waits for its first verdict.
+        cluster.cli("budget", "prices", "show", "gpt-4o")
         yield cluster
 
 

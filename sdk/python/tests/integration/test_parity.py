@@ -30,7 +30,7 @@ def test_local_mode_gives_the_recorded_verdicts(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.delenv("HALTGATE_URL", raising=False)
     monkeypatch.delenv("HALTGATE_API_KEY", raising=False)
     # On the cluster, the guard's budget applies to each session, and there is no total.
-    monkeypatch.setattr("haltgate._local.runtime.set_node_budget", lambda *_: None)
+    monkeypatch.setattr(haltgate.Run, "_enclosing_ids", lambda _: [])
     # The callback does not receive the session's key, and no two pending calls are equal.
     approved = [(c["tool"], c["params"]) for c in CALLS if c.get("decision") == "approve"]
     with ExitStack() as stack:
