@@ -105,6 +105,8 @@ crate::string_enum! {
         1 Write "write",
         /// It deletes or moves the file, or the directory with everything in it.
         2 Delete "delete",
+        /// It reads the file, or every file below the directory.
+        3 Search "search",
     }
 }
 

@@ -154,7 +154,7 @@ fn inspect_path(
     let is_scratch = uses_workspace && is_scratch(&path, context);
     found.insert_if(Signal::PathInside, root.is_some());
     // An allowlist restricts any access, but a workspace is mainly about what may be changed.
-    let outside = if uses_workspace && access == Access::Read {
+    let outside = if uses_workspace && matches!(access, Access::Read | Access::Search) {
         Signal::PathReadOutside
     } else {
         Signal::PathOutside
@@ -300,7 +300,14 @@ fn risks(
     let is_protected =
         known.haltgate.matches(target) || trees(context.protected_paths, &|tree| tree.matches(target));
     found.insert_if(Signal::HaltgateAccess, is_protected);
-    if access == Access::Read {
+    // A search also reads the credentials and Haltgate's own files below a directory.
+    if access == Access::Search && root.is_none() && path.is_anchored() && !is_scratch(path, context) {
+        let is_guarded = |other| risks(path, is_glob, other, root, context).has(Signal::HaltgateAccess);
+        let is_home = path.is_root_or_home() || matches!(path.in_home(), Some([] | ["*"]));
+        let contains_secrets = is_home || is_guarded(Access::Delete) && !is_guarded(Access::Write);
+        found.insert_if(Signal::PathSecret, contains_secrets);
+    }
+    if matches!(access, Access::Read | Access::Search) {
         return found;
     }
     // A root at least two levels deep, such as `/var/lib/app`, belongs to the application and not

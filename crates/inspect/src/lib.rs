@@ -76,7 +76,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use haltgate_decision::inspector_signal::{Signal, Signals};
 use haltgate_decision::params::PARAMS_BYTES_MAX;
 use haltgate_decision::params::json::{Value, is_key};
-use haltgate_decision::tool_catalog::{Dialect, Inspect, Kind};
+use haltgate_decision::tool_catalog::{Access, Dialect, Inspect, Kind};
 use haltgate_decision::work_limit::Fuel;
 
 pub use self::context::Context;
@@ -85,7 +85,7 @@ pub use self::shell::{SimpleCommand, argument_names_host, is_destructive_name, s
 
 /// The version of the inspectors, which is recorded with the signals. Increment it whenever a
 /// change produces different signals for any input.
-pub const INSPECTORS_VERSION: u32 = 6;
+pub const INSPECTORS_VERSION: u32 = 7;
 /// The maximum number of values in one call that are inspected as shell, SQL, path, URL or email.
 pub const STRINGS_MAX: usize = 256;
 
@@ -227,6 +227,12 @@ impl<'v> Inspection<'v> {
         let is_missing = items.is_empty() && !is_mail && !inspect.optional;
         self.found
             .insert_if(unresolved(inspect.kind), !is_complete || is_missing);
+        // A search without a path reads the working directory.
+        if items.is_empty() && inspect.access == Access::Search {
+            self.run_guarded(Kind::Path, |this, found| {
+                this.inspect_text(inspect, context, ".", found)
+            });
+        }
         for item in &items {
             self.run_guarded(inspect.kind, |this, found| {
                 this.inspect_value(inspect, context, item.value, found)

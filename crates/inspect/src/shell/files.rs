@@ -54,7 +54,12 @@ impl Analyzer<'_> {
             self.unresolved_if(true);
             return Some(());
         }
-        let checked = self.check(file, directory, Access::Read)?;
+        // Any command that reads a directory may read everything below it.
+        let access = match usage {
+            Use::Read => Access::Search,
+            _ => Access::Read,
+        };
+        let checked = self.check(file, directory, access)?;
         self.risks |= checked.risks - Signal::PathSecret;
         if usage == Use::Read {
             let is_secret = checked.risks.has(Signal::PathSecret) || file.origin.has(Origin::SECRET_SEARCH);
@@ -63,9 +68,6 @@ impl Analyzer<'_> {
                 self.record(Trust::None, false);
             }
             self.inexact_if(checked.location == Location::Unknown || !file.is_exact());
-            if checked.location == Location::Outside {
-                self.read_tree(file, directory)?;
-            }
         }
         Some(())
     }
@@ -74,28 +76,11 @@ impl Analyzer<'_> {
     pub(super) fn read_working_directory(&mut self) -> Option<()> {
         let here = Value::new(".", Certainty::Exact);
         for directory in self.state.directories.clone().iter().flatten() {
-            if self.check(&here, Some(directory), Access::Read)?.location == Location::Outside {
-                self.read_tree(&here, Some(directory))?;
-            }
+            let risks = self.check(&here, Some(directory), Access::Search)?.risks;
+            self.risks
+                .insert_if(Signal::ShellSecretPath, risks.has(Signal::PathSecret));
         }
         Some(())
-    }
-
-    /// Reports the secrets that a recursive search or copy of a home directory would read.
-    fn read_tree(&mut self, file: &Value, directory: Option<&str>) -> Option<()> {
-        let path = NormalizedPath::resolve(directory.unwrap_or_default(), &file.text);
-        if path.is_root_or_home() || self.contains_state(file, directory)? {
-            self.risks |= Signal::ShellSecretPath;
-            self.record(Trust::None, false);
-        }
-        Some(())
-    }
-
-    /// Returns whether a directory has Haltgate's own files somewhere below it.
-    fn contains_state(&mut self, file: &Value, directory: Option<&str>) -> Option<bool> {
-        let below = self.check(file, directory, Access::Delete)?.risks
-            - self.check(file, directory, Access::Write)?.risks;
-        Some(below.has(Signal::HaltgateAccess))
     }
 
     fn change(&mut self, file: &Value, directory: Option<&str>, usage: Use, is_expected: bool) -> Option<()> {
