@@ -340,7 +340,8 @@ impl Target {
                 }
             }
             (None, Some(previous)) => {
-                if previous.option("--api-key").is_some() {
+                let is_key = |word: &String| word.starts_with("HALTGATE_API_KEY=");
+                if previous.option("--api-key").is_some() || previous.variables.iter().any(is_key) {
                     return Err(SetupError::ApiKeyInHook);
                 }
                 command.variables.clone_from(&previous.variables);

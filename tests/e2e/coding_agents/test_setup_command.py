@@ -180,7 +180,7 @@ def test_setup_asks_on_a_terminal(user: User, answer: bytes, status: int) -> Non
 
 @pytest.mark.parametrize("indent", [None, 2])
 def test_output_contains_no_secrets_from_the_settings(user: User, indent: int | None) -> None:
-    commands = f"HALTGATE_API_KEY=SECRET {BINARY} hook claude-code", "notify SECRET"
+    commands = f"TOKEN=SECRET {BINARY} hook claude-code", "notify SECRET"
     hooks = [{"type": "command", "command": command} for command in commands]
     settings = {"hooks": {"PreToolUse": [{"hooks": hooks}]}, "env": {"TOKEN": "SECRET"}}
     write(user.home / FILES["claude-code"], json.dumps(settings, indent=indent))
@@ -191,6 +191,20 @@ def test_output_contains_no_secrets_from_the_settings(user: User, indent: int | 
     write(user.home / ".codex/config.toml", 'token = "SECRET')
     error = user.haltgate("setup", "codex", "--dry-run").stderr
     assert "line 1" in error and "SECRET" not in error
+
+
+@pytest.mark.parametrize(
+    "template",
+    ["HALTGATE_API_KEY=SECRET {} hook claude-code", "{} hook claude-code --api-key SECRET"],
+)
+def test_api_key_is_not_copied_to_new_command_lines(user: User, template: str) -> None:
+    hooks = [{"type": "command", "command": template.format(BINARY)}]
+    settings = {"hooks": {"PreToolUse": [{"hooks": hooks}]}}
+    write(user.home / FILES["claude-code"], json.dumps(settings))
+    before = snapshot(user)
+    error = user.haltgate("setup", "claude-code").stderr
+    assert "contains an API key" in error and "SECRET" not in error
+    assert snapshot(user) == before
 
 
 def test_home_variables_are_honored(user: User) -> None:
