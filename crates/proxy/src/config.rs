@@ -100,7 +100,7 @@ pub struct Upstream {
     pub region: Option<String>,
     /// The organizations that may use this upstream, or `None` for all.
     pub organizations: Option<Vec<OrganizationId>>,
-    /// Whether organizations that share the credentials may use each other's stored objects.
+    /// Whether every caller may use all stored objects that the credentials can reach.
     pub allow_stored_objects: bool,
     /// The model of each deployment or inference profile.
     pub models: Arc<BTreeMap<String, String>>,
@@ -322,7 +322,7 @@ impl Config {
         let mut same = self.upstreams.iter().filter(has_same_credentials);
         let has_one_user = upstream.organizations.as_ref().is_some_and(|ids| ids.len() == 1)
             && same.all(|other| other.organizations == upstream.organizations);
-        upstream.is_managed() && !has_one_user && !upstream.allow_stored_objects
+        upstream.closes_stored_objects() && !has_one_user
     }
 
     /// Returns the limit on open requests. Each has a connection to its upstream, and there can be
@@ -422,6 +422,11 @@ impl Upstream {
     /// Returns whether the proxy replaces the client's credential with its own.
     pub fn is_managed(&self) -> bool {
         self.api_key.is_some() || self.cloud_credentials
+    }
+
+    /// Returns whether the paths that reach stored objects are refused, because callers share them.
+    pub(crate) fn closes_stored_objects(&self) -> bool {
+        self.is_managed() && !self.allow_stored_objects
     }
 
     /// Returns whether every organization may use the proxy's credentials for this upstream.

@@ -152,9 +152,10 @@ impl<'a> ModelCall<'a> {
                  the checks off with `--no-tool-checks` or `check_tool_calls`",
             ));
         }
-        if request.is_background && isolates_objects {
+        if request.is_background && upstream.closes_stored_objects() {
             return Err(Failure::invalid_request(
-                "a response cannot be retrieved from an upstream that organizations share; remove `background`",
+                "its response could not be retrieved; remove `background`, or ask the operator to \
+                 set `allow_stored_objects`",
             ));
         }
         let provider = request.provider.price_provider();

@@ -1,7 +1,8 @@
 """Runs a workload in one mode, and measures its results, its bill and its charge.
 
 The modes are `alone` (without Haltgate), `run` (under `haltgate run`), `init` (with an SDK in local
-mode) and `proxy` (through a cluster's proxy). All settings except the budget are defaults.
+mode) and `proxy` (through a cluster's proxy). All settings are defaults, except that there is a
+budget and that the proxy allows file uploads.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from support.cluster import DevNode
 from support.host_certificates import HostCertificates
 from support.paths import BINARY
 from support.polling import until
+from support.proxy_process import upstream_settings
 
 from e2e.honest_programs import workloads
 from e2e.honest_programs.processes import Workspace, cli, private_node, send_signal, stop_local_node
@@ -113,7 +115,13 @@ class Runner(ExitStack):
     def _start_proxy(self, workspace: Workspace, user: str) -> subprocess.Popen[str]:
         """Starts a proxy, and directs the workspace's later programs to it."""
         cluster = f"HALTGATE_URL={self.node.url}", f"HALTGATE_CA={self.node.ca}"
-        proxy = workspace.start("env", *cluster, BINARY, "proxy", "--listen=127.0.0.1:0")
+        config = workspace.directory / "proxy.toml"
+        config.write_text(
+            'listen = "127.0.0.1:0"'
+            + upstream_settings("openai", api_key_env="OPENAI_API_KEY", allow_stored_objects=True)
+            + upstream_settings("anthropic", api_key_env="ANTHROPIC_API_KEY")
+        )
+        proxy = workspace.start("env", *cluster, BINARY, "proxy", "--config", str(config))
         assert proxy.stdout
         url = proxy.stdout.readline().split()[2]
         issued = self.node.cli("access", "api-key", "issue", "org/acme/agent/app", f"--user={user}")

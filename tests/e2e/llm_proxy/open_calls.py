@@ -15,7 +15,7 @@ from typing import Any
 from support.cluster import DevNode
 from support.model_server import Bill, ModelRequest, ModelServer, Reply, Script
 from support.polling import until
-from support.proxy_process import Agent, ProxyProcess, headers, read_rest
+from support.proxy_process import Agent, ProxyProcess, headers, read_rest, upstream_settings
 
 Request = tuple[str, dict[str, Any]]
 SHORT_ANSWER = Reply("One two.", input_tokens=10, output_tokens=10)
@@ -134,4 +134,10 @@ def serve(node: DevNode) -> Iterator[tuple[ProxyProcess, ModelServer]]:
     node.load_prices()
     with ExitStack() as stack:
         server = stack.enter_context(ModelServer())
-        yield stack.enter_context(ProxyProcess(node.url, node.ca, server.url)), server
+        # Background responses need access to stored objects.
+        options = {"api_key_env": "PROVIDER_KEY", "allow_stored_objects": True}
+        settings = "".join(
+            upstream_settings(api, api=api, url=server.url + path, **options)
+            for api, path in [("openai", "/v1"), ("anthropic", ""), ("gemini", "")]
+        )
+        yield stack.enter_context(ProxyProcess(node.url, node.ca, "", settings)), server

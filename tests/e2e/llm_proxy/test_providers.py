@@ -434,7 +434,7 @@ def test_fixed_price_applies_only_to_requests_that_cannot_be_metered(
     "path",
     [
         "/openai/v1/moderations",
-        "/openai/v1/files",
+        "/fixed/v1/files",
         "/anthropic/v1/messages/count_tokens",
         f"{VERTEX_MODELS}/gemini-3.5-flash:countTokens",
         "/bedrock/model/amazon.nova-pro-v1%3A0/count-tokens",
@@ -518,13 +518,23 @@ def test_stored_objects_are_closed_under_a_shared_key_until_they_are_allowed(
             ("/closed/v1/files", {}),
             ("/closed/v1/responses/resp_1", None),
             ("/alias/v1/files", None),
+            ("/own/v1/files", None),
         ]:
             status, text = proxy.send(agent.key, path, body)
             assert (status, "allow_stored_objects" in text) == (403, True), text
+        deletion = proxy.request("DELETE", "/own/v1/vector_stores/vs_1", None, headers(agent.key))
+        assert (deletion.status, "allow_stored_objects" in read_rest(deletion)) == (403, True)
+        request = model_request("responses")[1]
+        status, text = proxy.send(agent.key, "/own/v1/responses", {**request, "background": True})
+        assert (status, "allow_stored_objects" in text) == (400, True), text
         assert len(server.other_requests) == before
-        for path in "/closed/v1/models", "/open/v1/files", "/own/v1/files":
+        for path in "/closed/v1/models", "/open/v1/files", "/own/v1/models":
             status, text = proxy.send(agent.key, path)
             assert status == 200, f"{path}: {text}"
+        # A model call's references are checked only if several organizations share the key.
+        request["previous_response_id"] = "resp_1"
+        for name, expected in ("own", 200), ("alias", 403):
+            assert proxy.send(agent.key, f"/{name}/v1/responses", request)[0] == expected
 
 
 def zstd(data: bytes, runs: int = 0) -> bytes:

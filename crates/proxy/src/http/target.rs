@@ -112,7 +112,7 @@ impl Target {
     }
 
     /// Classifies a request. `rest` is the part of its path that follows the name of the upstream.
-    /// `isolates_objects` closes the paths that reach stored objects.
+    /// `isolates_objects` closes the paths that only a fixed price would open.
     pub fn find(
         (upstream, base_url): (&Upstream, &Url),
         rest: &str,
@@ -184,12 +184,12 @@ impl Target {
                 let provider = upstream.provider;
                 target.endpoint = Some(Endpoint { provider, ..endpoint });
             }
-            RouteKind::Stored if isolates_objects => return Err(stored_objects_closed(upstream)),
+            RouteKind::Stored if upstream.closes_stored_objects() => return Err(closed_path(upstream)),
             RouteKind::Free | RouteKind::Stored => {}
             RouteKind::Outside if !upstream.is_managed() => return Ok(target),
             // A request in an unknown format could refer to any stored object.
             RouteKind::Unsupported if target.fixed_price.is_some() && isolates_objects => {
-                return Err(stored_objects_closed(upstream));
+                return Err(closed_path(upstream));
             }
             RouteKind::Unsupported if target.fixed_price.is_some() => {
                 target.endpoint = Some(Endpoint {
@@ -253,11 +253,11 @@ fn check_google_query(query: &str) -> Result<(), Failure> {
     })
 }
 
-fn stored_objects_closed(upstream: &Upstream) -> Failure {
+fn closed_path(upstream: &Upstream) -> Failure {
     let message = format!(
-        "Several organizations share the credentials of the upstream `{}`, so the Haltgate proxy does not serve \
-         paths that could reach stored objects. Ask the operator to set `allow_stored_objects`, or to give your \
-         organization its own upstream.",
+        "All callers share the credentials of the upstream `{}`, so the Haltgate proxy does not \
+         serve paths that could reach files or other stored objects. Ask the operator to set \
+         `allow_stored_objects`, or use your own provider key with a pass-through upstream.",
         upstream.name
     );
     Failure::new(StatusCode::FORBIDDEN, "unknown_stored_object", message)
@@ -368,6 +368,26 @@ mod tests {
             ("GET /a/v1/files", "403"),
         ] {
             assert_eq!(find(&[upstream.clone()], request, &[]), expected, "{request}");
+        }
+    }
+
+    #[test]
+    fn stored_objects_need_the_callers_own_key_or_the_operators_permission() {
+        let mut upstream = Upstream::new("a", Family::OpenAi, "https://api.openai.com/v1");
+        let url = upstream.url.parse().unwrap();
+        for (method, path) in [("GET", "/files"), ("DELETE", "/vector_stores/vs_1")] {
+            let request = Request::builder().method(method).uri(path);
+            let head = request.body(()).unwrap().into_parts().0;
+            for (key, is_allowed, expected) in [
+                (None, false, None),
+                (Some("key"), false, Some(403)),
+                (Some("key"), true, None),
+            ] {
+                upstream.api_key = key.map(Secret::new);
+                upstream.allow_stored_objects = is_allowed;
+                let failure = Target::find((&upstream, &url), path, &head, false).err();
+                assert_eq!(failure.map(|failure| failure.status.as_u16()), expected, "{path}");
+            }
         }
     }
 
