@@ -182,8 +182,10 @@ pub const TRANSCRIPT_TOKENS_PER_SECOND: u64 = 6;
 // Stored objects. These keys are in lowercase, without underscores.
 
 /// The members that name a stored object.
-pub const REFERENCE_KEYS: [&str; 17] = [
+pub const REFERENCE_KEYS: [&str; 23] = [
+    "apikeysecret",
     "cachedcontent",
+    "comparisonresponseid",
     "container",
     "containerid",
     "conversation",
@@ -193,12 +195,16 @@ pub const REFERENCE_KEYS: [&str; 17] = [
     "filesearchstorenames",
     "fileuri",
     "indexname",
+    "memorystorename",
     "previousmessageid",
+    "previousrequestid",
     "previousresponseid",
+    "projectconnectionid",
     "ragcorpora",
     "ragcorpus",
     "skillid",
     "threadid",
+    "tunnelid",
     "vectorstoreids",
 ];
 /// The members whose value is an object with the `id` of a stored object.
@@ -206,7 +212,8 @@ pub const KEYS_WITH_ID: [&str; 6] = ["audio", "container", "conversation", "prom
 /// The members whose value is an object, each with the key in it that names a stored object.
 pub const NESTED_REFERENCES: [(&str, &str); 3] = [
     ("agentreference", "name"),
-    ("s3location", "uri"),
+    // Vertex AI can send a stored secret or a service account's token to this endpoint.
+    ("externalapi", "endpoint"),
     ("vertexaisearch", "engine"),
 ];
 /// The members that contain the caller's own data, in which any key can occur.

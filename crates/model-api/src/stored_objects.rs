@@ -1,6 +1,6 @@
 //! Finds the references to *stored objects*: the responses, conversations, files, prompts, caches,
-//! containers and fine-tuned models that a provider keeps. Anyone who uses the same provider key can
-//! read them.
+//! containers, fine-tuned models and credentials that a provider keeps. Anyone who uses the same
+//! provider key can use them.
 
 use haltgate_decision::Digest;
 
@@ -97,12 +97,9 @@ fn collect(json: &Json, ids: &mut Vec<Digest>) {
             ids.extend(own_ids(value));
         }
         // A provider loads a URL such as `gs://bucket/file` with the permissions of its key.
-        if key.ends_with("url")
-            && value
-                .text()
-                .split_once("://")
-                .is_some_and(|(scheme, _)| !["http", "https"].contains(&scheme))
-        {
+        let is_url = key.ends_with("url") || key.ends_with("uri") || key.ends_with("uriprefix");
+        let is_private = |(scheme, _): (&str, &str)| !matches!(scheme, "http" | "https");
+        if is_url && value.text().split_once("://").is_some_and(is_private) {
             ids.extend(digest(value));
         }
         collect(value, ids);
@@ -146,7 +143,13 @@ mod tests {
         for (body, is_reference) in [
             (r#"{"previous_response_id":"X"}"#, true),
             (r#"{"conversation":{"id":"X"}}"#, true),
-            (r#"{"source":{"s3Location":{"owned":"Y","uri":"X"}}}"#, true),
+            (r#"{"retrieval":{"externalApi":{"endpoint":"X"}}}"#, true),
+            (r#"{"authConfig":{"apiKeyConfig":{"apiKeySecret":"X"}}}"#, true),
+            (r#"{"tools":[{"project_connection_id":"X"}]}"#, true),
+            (r#"{"tools":[{"memory_store_name":"X"}]}"#, true),
+            (r#"{"tools":[{"type":"mcp","tunnel_id":"X"}]}"#, true),
+            (r#"{"prompt_cache_options":{"comparison_response_id":"X"}}"#, true),
+            (r#"{"previous_request_id":"X"}"#, true),
             (r#"{"toolResult":{"content":[{"json":{"file_id":"X"}}]}}"#, false),
             (r#"{"conversation":{"ID":"X"}}"#, true),
             (r#"{"prompt":{"id":"X"}}"#, true),

@@ -408,6 +408,11 @@ def test_shared_upstream_separates_stored_objects(holder: Holder, server: ModelS
             files.append(model_request("chat", model=model))
         prompt = {"variables": {"schema": FILE_PARTS["responses"]}}
         files.append((path, {**model_request("responses")[1], "prompt": prompt}))
+        gemini_path, search = model_request("gemini")
+        secret = {"apiKeyConfig": {"apiKeySecretVersion": "projects/acme/secrets/s/versions/1"}}
+        external_api = {"endpoint": "https://globex.example/search", "apiAuth": secret}
+        search["tools"] = [{"retrieval": {"externalApi": external_api}}]
+        files.append((gemini_path, search))
         for request in (path, body), (f"{path}/input_tokens", body), *files:
             assert "unknown_stored_object" in proxy.send(neighbor.key, *request)[1]
         node.cli("access", "identity", "revoke", "cluster/proxy/shared", "--reason", "test")

@@ -445,10 +445,12 @@ fn router_may_ask_only_a_second_model_that_the_request_names() {
 }
 
 #[test]
-fn search_engines_agents_and_prompts_are_stored_objects() {
+fn search_engines_agents_prompts_and_buckets_are_stored_objects() {
     for extra in [
         json!({"retrieval": {"vertexAiSearch": {"engine": "e"}}}),
         json!({"agent_reference": {"name": "a"}}),
+        json!({"image": {"gcsUri": "gs://bucket/file"}}),
+        json!({"output_uri_prefix": "gs://bucket/"}),
         json!({"model": "arn:aws:bedrock:us-east-1:1:prompt/P"}),
     ] {
         assert_eq!(parse_at(OPENAI, &chat(extra)).unwrap().stored_objects.len(), 1);
