@@ -26,7 +26,7 @@ use crate::settings::file_change::FileChange;
 use crate::settings::handlers::{Handler, HandlerTest, command_group};
 use crate::settings::mcp::McpSettings;
 use crate::settings::{Level, SettingsError, SettingsFiles};
-use crate::tool_event::Event;
+use crate::tool_event::{Event, permission_decision};
 
 /// A reference to one of the implementations in `agents/`.
 pub type AgentRef = &'static dyn CodingAgent;
@@ -201,8 +201,10 @@ pub trait CodingAgent: Sync {
         None
     }
 
-    /// Returns the response for the decision `deny` or `ask`.
-    fn decision(&self, name: &str, message: &str) -> Value;
+    /// Returns the response for the decision `deny` or `ask`, by default in Claude Code's format.
+    fn decision(&self, name: &str, message: &str) -> Value {
+        permission_decision(name, message)
+    }
 
     /// Returns the response that does not block the tool. Most agents would take `allow` as a
     /// reason to skip their own permission prompt.

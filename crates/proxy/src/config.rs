@@ -429,11 +429,6 @@ impl Upstream {
         self.is_managed() && !self.allow_stored_objects
     }
 
-    /// Returns whether every organization may use the proxy's credentials for this upstream.
-    pub fn shares_key_with_everyone(&self) -> bool {
-        self.is_managed() && self.organizations.is_none()
-    }
-
     /// Returns the cloud whose credentials the proxy uses.
     pub(crate) fn cloud(&self) -> Option<Cloud> {
         self.provider.cloud.filter(|_| self.cloud_credentials)

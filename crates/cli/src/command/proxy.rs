@@ -124,11 +124,8 @@ fn connect(args: &args::Proxy, config: &mut Config) -> Result<Client, CliError> 
     };
     let restricted = config.restrict_to_certificate(organization.as_ref());
     restricted.map_err(|error| invalid(&error.to_string()))?;
-    for upstream in config
-        .upstreams
-        .iter()
-        .filter(|upstream| upstream.shares_key_with_everyone())
-    {
+    let managed = config.upstreams.iter().filter(|upstream| upstream.is_managed());
+    for upstream in managed.filter(|upstream| upstream.organizations.is_none()) {
         output::warning(&format!(
             "every organization can use the provider key of the upstream `{}`; to limit that, set `organizations`",
             upstream.name

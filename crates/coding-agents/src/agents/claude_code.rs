@@ -28,7 +28,7 @@ use crate::settings::shell::quote;
 use crate::settings::{
     Level, NODE_CA_VARIABLE, SettingsError, SettingsFiles, directory, json_files, read, repository_root,
 };
-use crate::tool_event::{CLAUDE_CODE_EVENTS, Event, permission_decision};
+use crate::tool_event::{CLAUDE_CODE_EVENTS, Event};
 
 const MANAGED_DIR: &str = if cfg!(target_os = "macos") {
     "/Library/Application Support/ClaudeCode"
@@ -199,10 +199,6 @@ impl CodingAgent for ClaudeCode {
 
     fn project_dir(&self, event: &Event) -> Option<String> {
         variable("CLAUDE_PROJECT_DIR").or_else(|| event.cwd.clone())
-    }
-
-    fn decision(&self, name: &str, message: &str) -> Value {
-        permission_decision(name, message)
     }
 
     fn prepare_run(

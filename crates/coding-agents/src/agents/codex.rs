@@ -26,7 +26,7 @@ use crate::settings::options::{has_flag, option_values};
 use crate::settings::{
     Level, SettingsError, SettingsFiles, directory, invalid_file, project_dirs, repository_root,
 };
-use crate::tool_event::{Event, permission_decision};
+use crate::tool_event::Event;
 
 /// The provider that replaces the built-in one, which tries WebSocket connections for several
 /// seconds and cannot be reconfigured.
@@ -178,10 +178,6 @@ impl CodingAgent for Codex {
     fn project_dir(&self, _event: &Event) -> Option<String> {
         // The `cwd` in Codex's events is the model's choice, but the hook runs in the project.
         std::env::current_dir().ok().map(|dir| dir.display().to_string())
-    }
-
-    fn decision(&self, name: &str, message: &str) -> Value {
-        permission_decision(name, message)
     }
 
     fn show_progress(&self, _notice: &str) {
