@@ -189,13 +189,13 @@ details! {
     /// An API key was issued.
     31 ApiKeyIssued for CredentialIssued {
         0 id: String, 1 holder: String, 2 expires_at as "expires_at_ns": Timestamp, 3 shared_sessions: bool,
-    } => format!("{id} for {holder} until {}{}", time(expires_at), flag("shared_sessions", *shared_sessions));
-    /// A service token was issued.
-    32 TokenIssued for TokenIssued {
-        0 id: String, 1 holder: String, 2 expires_at as "expires_at_ns": Timestamp, 3 access: String,
-    } => format!("{id} for {holder} until {} {access}", time(expires_at));
-    /// An API key or a service token was revoked.
-    33 CredentialRevoked for CredentialRevoked | TokenRevoked { 0 id: String, 1 holder: String }
+        4 halts_only: bool,
+    } => format!(
+        "{id} for {holder} until {}{}{}",
+        time(expires_at), flag("shared_sessions", *shared_sessions), flag("halts_only", *halts_only)
+    );
+    /// An API key was revoked.
+    33 CredentialRevoked for CredentialRevoked { 0 id: String, 1 holder: String }
         => format!("{id} for {holder}");
     /// The identity or certificate that was revoked or reinstated.
     34 Identity for IdentityRevoked | IdentityReinstated | ReinstateRequested { 0 revocation_key: String }
@@ -203,8 +203,8 @@ details! {
     /// A console session began. It ends at `expires_at` at the latest.
     35 ConsoleSignedIn for ConsoleSignedIn { 0 id: String, 1 expires_at as "expires_at_ns": Timestamp }
         => format!("{id} until {}", time(expires_at));
-    /// Console sessions of one user ended.
-    36 ConsoleEnded for ConsoleEnded { 0 ids: Vec<String>, 1 holder: String }
+    /// Logins of one user ended.
+    36 SignedOut for SignedOut { 0 ids: Vec<String>, 1 holder: String }
         => format!("{} of {holder}", ids.join(" "));
 
     /// The new settings of an issuer or, if it was deleted or lost its roles, the previous ones.
@@ -214,9 +214,6 @@ details! {
     /// A person received the login or console link `id`. `subject` is the `sub` claim.
     71 SignedIn for SignedIn { 0 id: String, 1 issuer: String, 2 subject: String, 3 identities: Vec<String> }
         => format!("{id} as {} issuer {issuer} subject {subject}", identities.join(" "));
-    /// A user issued a personal key.
-    72 PersonalKeyIssued for CredentialIssued { 0 id: String, 1 holder: String, 2 expires_at as "expires_at_ns": Timestamp }
-        => format!("{id} for {holder} until {} personal", time(expires_at));
 
     /// A user viewed recorded arguments.
     40 ArgumentsViewed for ArgumentsViewed { 0 sessions: Vec<SessionCalls> } => join(sessions, " ");

@@ -84,9 +84,6 @@ haltgate_decision::string_enum! {
         /// A user signed in to the console. `detail` contains the console session's ID and latest
         /// expiry time.
         57 ConsoleSignedIn "console_signed_in",
-        /// A user's console sessions were ended. `detail` contains the user and the IDs of the
-        /// sessions.
-        58 ConsoleEnded "console_ended",
         /// The price table was replaced. `detail` contains the new table's digest and date.
         60 PriceTableSet "price_table_set",
         /// An operator cleared labels from a session and its agent. `detail` lists the labels and
@@ -119,10 +116,6 @@ haltgate_decision::string_enum! {
         91 LegalHoldPlaced "legal_hold_placed",
         /// A node released its legal hold.
         92 LegalHoldReleased "legal_hold_released",
-        /// A service token was issued. `detail` contains its ID, identity, expiry time and access.
-        110 TokenIssued "token_issued",
-        /// A service token was revoked. `detail` contains its ID and identity.
-        111 TokenRevoked "token_revoked",
         /// The outcome of a call with side effects is unknown. `reason` is the cause.
         130 CallUnresolved "call_unresolved",
         /// An operator established the outcome of a call. `detail` contains the outcome.
@@ -148,7 +141,7 @@ haltgate_decision::string_enum! {
         233 IssuerRolesRemoved "issuer_roles_removed",
         /// A person signed in with an issuer, or refreshed a login.
         234 SignedIn "signed_in",
-        /// A person ended a login.
+        /// Logins of a user ended.
         235 SignedOut "signed_out",
     }
 }

@@ -80,7 +80,7 @@ impl RemoteArgs {
                 role != MEMBER,
             )
         };
-        login.identities.iter().max_by_key(rank).cloned()
+        login.profile.identities.iter().max_by_key(rank).cloned()
     }
 
     /// Returns the user's organization, or `None` for a cluster-wide role.

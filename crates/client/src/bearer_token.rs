@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use haltgate_protocol::codec::Bytes;
+use haltgate_protocol::rpc::Rpc;
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
@@ -21,6 +23,11 @@ pub trait TokenSource: fmt::Debug + Send + Sync {
     /// Returns the token for a request. If a node rejects the token, the client calls this again
     /// with that token in `rejected`, and repeats the request once.
     fn token<'a>(&'a self, rejected: Option<&'a str>) -> BoxFuture<'a, Result<String, Status>>;
+
+    /// Asks the user to confirm an encoded request, which the client then repeats. Only a login can.
+    fn confirm(&self, _rpc: Rpc, _request: Bytes) -> BoxFuture<'_, Result<(), Status>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 }
 
 /// A file with an API key or a JWT that another program replaces, such as a Kubernetes token.

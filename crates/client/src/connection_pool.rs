@@ -341,8 +341,17 @@ impl Pool {
     /// Returns a permanent error immediately. On timeout, returns the last error that a node sent,
     /// or otherwise the last connection error.
     pub async fn call<M: Unary>(&self, message: &M, timeout: Duration) -> Result<M::Reply, Status> {
-        let response = self.call_encoded(M::RPC, encode(message), timeout).await?;
-        decode_response(response).map(Response::into_inner)
+        let request = encode(message);
+        let mut result = self.call_encoded(M::RPC, request.clone(), timeout).await;
+        if let Some(Bearer::Changing(login)) = &self.login
+            && result.as_ref().is_err_and(|status| {
+                crate::RpcError::from_status(status).code == haltgate_protocol::Code::ConfirmationRequired
+            })
+        {
+            login.confirm(M::RPC, request.clone()).await?;
+            result = self.call_encoded(M::RPC, request, timeout).await;
+        }
+        decode_response(result?).map(Response::into_inner)
     }
 
     /// Works like [`Pool::call`], but takes and returns the protobuf encoding of the messages.

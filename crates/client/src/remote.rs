@@ -169,7 +169,7 @@ impl Remote {
         Ok(self.pool.subscribe(&message, self.timeout).await?)
     }
 
-    /// Returns whether a login's stream may have failed only because its token expired or a reverse
+    /// Returns whether a login's stream may have failed only because the login needs a refresh or a reverse
     /// proxy closed it. Opening it again then succeeds, or reports why that is impossible.
     pub fn can_resume(&self, status: &Status) -> bool {
         let was_cut = status.code() == Code::Unavailable && error_detail(status).is_none();
@@ -188,7 +188,7 @@ impl Remote {
     }
 }
 
-/// A stream of the audit log that continues when a login token expires.
+/// A stream of the audit log that continues after a login has been refreshed.
 #[derive(Debug)]
 pub struct AuditStream<'a> {
     remote: &'a Remote,
@@ -301,7 +301,6 @@ paginated! {
     ChannelsListRequest: channels of admin::Channel;
     CredentialsListRequest: credentials of admin::Credential;
     DetectorsListRequest: requirements of admin::CheckInRequirement;
-    TokensListRequest: tokens of admin::ServiceToken;
     GuardsListRequest: guards of admin::Guard;
     HaltsListRequest: halts of admin::Halt;
     IdentitiesListRequest: identities of admin::RevokedIdentity;

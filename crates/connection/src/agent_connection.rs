@@ -90,10 +90,6 @@ impl AgentConnection {
             }
             (configured, _) => configured?,
         };
-        if let Some(Cluster::Login { url }) = &cluster {
-            let login = SavedLogin::load(url)?;
-            Box::pin(login.refresh_ahead()).await;
-        }
         Self::connect(cluster, run_session_key).await
     }
 
@@ -421,11 +417,9 @@ impl Cluster {
     }
 }
 
-/// Returns the agent key of the saved login for `url`, after refreshing the login if that is due.
+/// Returns the agent key of the saved login for `url`.
 pub async fn agent_key(url: &str) -> Result<String, ConnectionError> {
-    let login = SavedLogin::load(url)?;
-    Box::pin(login.refresh_ahead()).await;
-    Ok(login.agent_key().await?)
+    Ok(SavedLogin::load(url)?.agent_key().await?)
 }
 
 /// Returns a guard that applies a preset, with each call's project directory as the workspace.

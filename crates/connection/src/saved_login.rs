@@ -2,14 +2,13 @@
 //!
 //! A saved login has two credentials. The *login token* has the user's roles, and only the user's
 //! own commands send it. The *agent key* is a personal key, which can only make calls. Coding
-//! agents receive that key. Using either credential refreshes the login when it is due.
+//! agents receive that key.
 //!
-//! An issuer may accept each refresh token only once. Every change therefore holds a file lock, and
-//! a refresh runs to its end even if its caller stops waiting.
+//! The key works only while the issuer vouches for the user. A node asks the issuer when it sees the
+//! login token, so using either credential *checks in* with that token from time to time.
 
+mod api;
 mod error;
-mod interactive;
-mod oauth;
 
 use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
@@ -20,30 +19,25 @@ use std::{fmt, slice};
 
 use futures::future::BoxFuture;
 use haltgate_client::{Client, TokenSource, error_detail, request_id};
+use haltgate_protocol::codec::Bytes;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
-use haltgate_protocol::rpc::Unary;
+use haltgate_protocol::rpc::{Rpc, Unary};
 use haltgate_terminal::{file_error, output};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tonic::{Code, Status};
 
+use self::api::LoginApi;
+pub use self::api::{Profile, normalize_url};
 pub use self::error::LoginError;
-pub use self::interactive::Flow;
-pub use self::oauth::normalize_url;
-use self::oauth::{OAuthClient, Tokens};
 use crate::files::{AtomicFile, create_private_dir};
 use crate::local_node::state_dir;
 
 const LOGINS_DIR: &str = "logins";
-/// How long a request waits for a refresh if it already has a usable credential. A slow issuer must
-/// not hold up a tool call or the kill switch.
-const OPTIONAL_WAIT: Duration = Duration::from_secs(2);
-/// The delay before a slow or refused refresh is repeated, unless a request cannot do without it.
-const RETRY_DELAY: Duration = Duration::from_secs(300);
-/// The delay after an outage that was reported quickly, and between the refreshes that a rejected
-/// agent key causes.
-const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// The time limit for taking the lock. It covers another process's refresh.
+/// How long a request waits for a check-in. It must not hold up a tool call or the kill switch.
+const CHECK_IN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay before a failed check-in is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// The time limit for taking the lock. It covers another process's requests.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(45);
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lifetime of an agent key. The key of an abandoned machine uses the user's quota this long.
@@ -58,23 +52,12 @@ pub struct SavedLogin {
     pub url: String,
     /// A copy of the CA certificates for verifying the nodes, or `None` for those of the system.
     pub ca: Option<PathBuf>,
-    /// The user's name.
-    pub user: String,
-    /// The user's organization.
-    pub organization: String,
-    /// The user's identities at the last refresh.
-    pub identities: Vec<String>,
-    /// The URL of the company's LLM proxy.
-    pub proxy_url: Option<String>,
-    issuer: String,
+    /// The user as of the last check-in.
+    pub profile: Profile,
     token: String,
-    refresh_token: Option<String>,
     agent_key: Option<AgentKey>,
     signed_in_at: SystemTime,
-    expires_at: SystemTime,
-    refresh_at: SystemTime,
-    /// The time of the last attempt to refresh.
-    attempted_at: Option<SystemTime>,
+    check_in_at: SystemTime,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -93,58 +76,52 @@ impl AgentKey {
 }
 
 impl SavedLogin {
-    /// Signs the user in and saves the login. `ca` and `issuer` default to those of the previous
-    /// login for `url`.
-    pub async fn sign_in(
-        url: &str,
-        ca: Option<&Path>,
-        issuer: Option<&str>,
-        flow: Flow,
-    ) -> Result<Self, LoginError> {
+    /// Signs the user in and saves the login. `ca` defaults to that of the previous login for `url`.
+    pub async fn sign_in(url: &str, ca: Option<&Path>) -> Result<Self, LoginError> {
         let url = normalize_url(url)?;
         // Signing in replaces a damaged file.
-        let previous = Self::load(&url).ok();
-        let ca = ca.or(previous.as_ref().and_then(|login| login.ca.as_deref()));
-        let client = OAuthClient::new(&url, ca)?;
-        let issuer = client
-            .issuer(issuer.or(previous.as_ref().map(|login| login.issuer.as_str())))
-            .await?;
-        Box::pin(check_connection(&url, ca)).await?;
-        let tokens = Box::pin(interactive::sign_in(&client, &issuer, flow)).await?;
+        let previous_ca = Self::load(&url).ok().and_then(|login| login.ca);
+        let ca = ca.or(previous_ca.as_deref());
+        let api = LoginApi::new(&url, ca)?;
+        Box::pin(check_connection(&url, ca, &api)).await?;
+        let (token, profile) = Box::pin(api.sign_in()).await?;
 
-        let _lock = lock(&url).await?;
-        let mut login = Self::new(url.clone(), issuer.name, tokens);
+        let (_lock, now) = (lock(&url).await?, SystemTime::now());
+        let check_in_at = next_check_in(&profile);
+        let mut login = Self {
+            url,
+            ca: None,
+            profile,
+            token,
+            agent_key: None,
+            signed_in_at: now,
+            check_in_at,
+        };
         if let Some(source) = ca {
-            let (copy, pem) = (path(&url, "crt")?, fs::read(source).map_err(file_error(source))?);
+            let (copy, pem) = (
+                path(&login.url, "crt")?,
+                fs::read(source).map_err(file_error(source))?,
+            );
             AtomicFile::write(&copy, &pem).map_err(file_error(&copy))?;
             login.ca = Some(copy);
         }
-        if let Ok(other) = Self::load(&url)
-            && (other.user != login.user || other.organization != login.organization)
-            && let Err(error) = Box::pin(other.revoke()).await
-        {
-            output::warning(&format!("the previous user could not be signed out: {error}"));
-        }
-        // Keeping the agent key saves quota. It is not listed if it was revoked or is another user's.
-        if let Some(key) = Self::load(&url).ok().and_then(|login| login.agent_key)
-            && login.identities.iter().any(|name| name.contains("/member/"))
-        {
-            let account = login
-                .call(admin::AccountGetRequest { omit_activity: true })
-                .await?;
-            login.agent_key = account
-                .keys
-                .iter()
-                .any(|listed| listed.key_id == key.id)
-                .then_some(key);
+        if let Ok(mut previous) = Self::load(&login.url) {
+            // Keeping the agent key saves quota, unless it was revoked or is another user's.
+            let owner = format!("org/{}/user/{}", login.profile.organization, login.profile.user);
+            let request = admin::CredentialsListRequest {
+                page_size: 1_000,
+                ..Default::default()
+            };
+            let keys = login.call(request).await.unwrap_or_default().credentials;
+            let is_own = |key: &mut AgentKey| {
+                keys.iter()
+                    .any(|listed| listed.key_id == key.id && listed.owner == owner)
+            };
+            login.agent_key = previous.agent_key.take_if(is_own);
+            // The previous login has usually ended.
+            let _ended = Box::pin(previous.revoke()).await;
         }
         login.save()?;
-        if login.refresh_token.is_none() {
-            output::warning(
-                "the issuer sent no refresh token, so you must sign in again when this login expires",
-            );
-            output::hint("ask your administrator to allow the scope `offline_access`");
-        }
         Ok(login)
     }
 
@@ -153,13 +130,15 @@ impl SavedLogin {
     pub async fn sign_out(url: &str) -> Result<(), LoginError> {
         let _lock = lock(url).await?;
         let revoked = match Self::load(url) {
-            Ok(login) => Box::pin(login.revoke()).await,
+            Ok(login) => Box::pin(login.revoke())
+                .await
+                .map_err(|status| LoginError::Request(status.into())),
             Err(error @ LoginError::NotSignedIn(_)) => return Err(error),
             Err(error) => Err(error),
         };
         if let Err(error) = revoked {
             output::warning(&format!("the cluster did not confirm the sign-out: {error}"));
-            output::hint(&format!("check your personal keys at {url}/console/account"));
+            output::hint(&format!("check your personal keys at {url}/console/keys"));
         }
         let file = path(url, "json")?;
         fs::remove_file(&file).map_err(file_error(&file))?;
@@ -199,210 +178,130 @@ impl SavedLogin {
         }
     }
 
-    /// Returns a client that sends the agent key, and refreshes the login for as long as it is used.
+    /// Returns a client that sends the agent key, and checks in for as long as it is used.
     pub fn agent_client(&self) -> Result<Client, LoginError> {
         Ok(self.client()?.with_token_source(self.agent_key_source()))
     }
 
-    /// Returns a source that supplies [`Self::agent_key`], and refreshes the login if a node rejects it.
+    /// Returns a source that supplies [`Self::agent_key`], and checks in if a node rejects it.
     pub fn agent_key_source(&self) -> Arc<dyn TokenSource> {
         Arc::new(AgentKeySource(self.clone()))
     }
 
     /// Returns the agent key, and issues it if necessary. An existing key is returned even if the
-    /// login cannot be refreshed, because the cluster decides how long the key works.
+    /// check-in fails, because the cluster decides how long the key works.
     pub async fn agent_key(&self) -> Result<String, LoginError> {
-        let mut login = Self::load(&self.url)?;
-        login = match login.has_unexpired_key() {
-            true => login.refresh_if_due().await,
-            false => login.update(Update::IssueKey).await?,
-        };
-        let key = login.agent_key.ok_or(LoginError::NotSignedIn(login.url))?;
-        Ok(key.key)
-    }
-
-    /// Refreshes the login if that is due, and waits longer than a request would. A hook exits
-    /// without waiting for other threads, which would lose the refresh token from a slow issuer.
-    pub(crate) async fn refresh_ahead(&self) {
-        if self.is_due() {
-            let _ = tokio::time::timeout(RPC_TIMEOUT, self.update(Update::Due)).await;
-        }
-    }
-
-    fn new(url: String, issuer: String, tokens: Tokens) -> Self {
-        let (now, lifetime) = (SystemTime::now(), Duration::from_secs(tokens.expires_in.into()));
-        Self {
-            url,
-            ca: None,
-            user: tokens.user,
-            organization: tokens.organization,
-            identities: tokens.identities,
-            proxy_url: tokens.proxy_url,
-            issuer,
-            token: tokens.access_token,
-            refresh_token: tokens.refresh_token,
-            agent_key: None,
-            signed_in_at: now,
-            expires_at: now + lifetime,
-            // A stream that cannot be resumed, such as a snapshot, has the other half to finish.
-            refresh_at: now + lifetime / 2,
-            attempted_at: None,
-        }
-    }
-
-    fn has_unexpired_key(&self) -> bool {
-        self.agent_key
+        let login = Self::load(&self.url)?;
+        let has_checked_in = login.check_in_if_due().await;
+        let key = login
+            .agent_key
             .as_ref()
-            .is_some_and(|key| key.age().as_secs() < u64::from(AGENT_KEY_SECONDS))
+            .filter(|key| key.age().as_secs() < u64::from(AGENT_KEY_SECONDS));
+        match key {
+            Some(key) if has_checked_in && key.age() >= AGENT_KEY_RENEWAL => {
+                Ok(Box::pin(self.issue_agent_key())
+                    .await
+                    .unwrap_or_else(|_| key.key.clone()))
+            }
+            Some(key) => Ok(key.key.clone()),
+            None => Box::pin(self.issue_agent_key()).await,
+        }
     }
 
-    fn is_due(&self) -> bool {
-        self.refresh_at <= SystemTime::now()
+    /// Checks in if that is due, and returns whether it has.
+    async fn check_in_if_due(&self) -> bool {
+        let attempt = async {
+            // Saving first keeps other processes from waiting too.
+            self.update(|login| login.check_in_at = SystemTime::now() + RETRY_DELAY)
+                .await?;
+            self.check_in().await
+        };
+        self.check_in_at <= SystemTime::now()
+            && matches!(
+                tokio::time::timeout(CHECK_IN_TIMEOUT, Box::pin(attempt)).await,
+                Ok(Ok(()))
+            )
     }
 
-    async fn refresh_if_due(self) -> Self {
-        if self.is_due()
-            && let Ok(Ok(refreshed)) = tokio::time::timeout(OPTIONAL_WAIT, self.update(Update::Due)).await
+    async fn check_in(&self) -> Result<(), LoginError> {
+        let profile = LoginApi::new(&self.url, self.ca.as_deref())?
+            .profile(&self.token)
+            .await?;
+        self.update(|login| (login.check_in_at, login.profile) = (next_check_in(&profile), profile))
+            .await
+    }
+
+    /// Changes the saved login, unless another sign-in has replaced it.
+    async fn update(&self, change: impl FnOnce(&mut Self)) -> Result<(), LoginError> {
+        let _lock = lock(&self.url).await?;
+        let mut login = Self::load(&self.url)?;
+        if login.token == self.token {
+            change(&mut login);
+        }
+        login.save()
+    }
+
+    async fn issue_agent_key(&self) -> Result<String, LoginError> {
+        let _lock = lock(&self.url).await?;
+        let mut login = Self::load(&self.url)?;
+        // Another process may have done this while this one waited for the lock.
+        if let Some(key) = login
+            .agent_key
+            .as_ref()
+            .filter(|key| key.age() < AGENT_KEY_RENEWAL)
         {
-            return refreshed;
+            return Ok(key.key.clone());
         }
-        self
-    }
-
-    /// Changes the saved login, and returns the result. The work has its own thread and runtime, so
-    /// that neither a canceled request nor the end of the command loses a new refresh token.
-    async fn update(&self, update: Update) -> Result<Self, LoginError> {
-        let url = self.url.clone();
-        let task = tokio::task::spawn_blocking(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime
-                .map_err(LoginError::System)?
-                .block_on(Box::pin(Self::apply(&url, update)))
-        });
-        task.await.map_err(|error| LoginError::System(error.into()))?
-    }
-
-    async fn apply(url: &str, update: Update) -> Result<Self, LoginError> {
-        let _lock = lock(url).await?;
-        // Another process may have done the work while this one waited for the lock.
-        let mut login = Self::load(url)?;
-        let is_recent = |time: SystemTime| time.elapsed().is_ok_and(|age| age < SHORT_RETRY_DELAY);
-        let needs_refresh = match &update {
-            Update::Due => login.is_due(),
-            Update::ReplaceToken(old) => login.token == *old,
-            Update::KeyRejected => {
-                login.refresh_token.is_none() || !login.attempted_at.is_some_and(is_recent)
-            }
-            Update::IssueKey => false,
-        };
-        let started = Instant::now();
-        if needs_refresh && let Err(error) = login.refresh().await {
-            let is_outage = matches!(error, LoginError::Unavailable(_) | LoginError::Unreachable(..));
-            if is_outage && started.elapsed() < OPTIONAL_WAIT {
-                login.refresh_at = SystemTime::now() + SHORT_RETRY_DELAY;
-                login.save()?;
-            }
-            return Err(error);
-        }
-        let is_old = |key: &AgentKey| key.age() >= AGENT_KEY_RENEWAL;
-        let needs_key = match update {
-            Update::IssueKey => !login.has_unexpired_key(),
-            Update::Due | Update::KeyRejected => {
-                needs_refresh && login.agent_key.as_ref().is_some_and(is_old)
-            }
-            Update::ReplaceToken(_) => false,
-        };
-        if needs_key {
-            login.issue_agent_key().await?;
-        }
-        Ok(login)
-    }
-
-    /// Replaces the login token. The caller must hold the lock.
-    async fn refresh(&mut self) -> Result<(), LoginError> {
-        // Saving first keeps other processes from waiting, and shows that the file is writable.
-        let now = SystemTime::now();
-        (self.attempted_at, self.refresh_at) = (Some(now), now + RETRY_DELAY);
-        self.save()?;
-        let url = self.url.clone();
-        let Some(refresh_token) = &self.refresh_token else {
-            return Err(LoginError::Ended(url, "it cannot be refreshed".to_owned()));
-        };
-        let grant =
-            json!({ "grant_type": "refresh_token", "issuer": self.issuer, "refresh_token": refresh_token });
-        let response = OAuthClient::new(&url, self.ca.as_deref())?.token(&grant).await?;
-        let result = match response {
-            Ok(mut tokens) => {
-                tokens.refresh_token = tokens.refresh_token.or(self.refresh_token.take());
-                *self = Self {
-                    ca: self.ca.take(),
-                    agent_key: self.agent_key.take(),
-                    signed_in_at: self.signed_in_at,
-                    attempted_at: self.attempted_at,
-                    ..Self::new(url, self.issuer.clone(), tokens)
-                };
-                Ok(())
-            }
-            Err(mut refusal) => {
-                if refusal.refresh_token.is_some() || refusal.is_grant_invalid() {
-                    self.refresh_token = refusal.refresh_token.take();
-                }
-                Err(match refusal.is_temporary() {
-                    true => refusal.into(),
-                    false => LoginError::Ended(url, refusal.to_string()),
-                })
-            }
-        };
-        self.save().and(result)
-    }
-
-    async fn issue_agent_key(&mut self) -> Result<(), LoginError> {
-        let request = admin::AccountIssueKeyRequest {
+        let request = admin::CredentialsIssueRequest {
             request_id: request_id(),
             label: "coding agents (haltgate login)".to_owned(),
             ttl_seconds: AGENT_KEY_SECONDS,
+            ..Default::default()
         };
-        let issued = self.call(request).await?;
-        self.agent_key = Some(AgentKey {
+        let issued = login
+            .call(request)
+            .await
+            .map_err(|status| LoginError::Request(status.into()))?;
+        login.agent_key = Some(AgentKey {
             id: issued.key_id,
-            key: issued.key,
+            key: issued.key.clone(),
             issued_at: SystemTime::now(),
-            previous_id: self.agent_key.take().map(|key| key.id),
+            previous_id: login.agent_key.take().map(|key| key.id),
         });
-        self.save()
+        login.save().map(|()| issued.key)
     }
 
-    async fn revoke(mut self) -> Result<(), LoginError> {
-        if let Some(key) = self.agent_key.clone() {
-            let account = self
-                .call(admin::AccountGetRequest { omit_activity: true })
-                .await?;
-            for key_id in account.keys.into_iter().map(|listed| listed.key_id) {
-                if key_id != key.id && key.previous_id.as_ref() != Some(&key_id) {
-                    continue;
-                }
-                let request = admin::AccountRevokeKeyRequest {
-                    request_id: request_id(),
-                    key_id,
-                };
-                self.call(request).await?;
+    /// Revokes the agent keys and ends the login.
+    async fn revoke(&self) -> Result<(), Status> {
+        for key_id in self
+            .agent_key
+            .iter()
+            .flat_map(|key| key.previous_id.iter().chain([&key.id]))
+            .cloned()
+        {
+            let request = admin::CredentialsRevokeRequest {
+                request_id: request_id(),
+                key_id,
+                reason: "signed out".to_owned(),
+            };
+            match self.call(request).await {
+                Err(status) if status.code() != Code::NotFound => return Err(status),
+                _ => {}
             }
         }
-        self.call(admin::AccountSignOutRequest {}).await.map(drop)
+        self.call(admin::CredentialsSignOutRequest::default())
+            .await
+            .map(drop)
     }
 
-    /// Sends a request with the login token. The caller must hold the lock.
-    async fn call<M: Unary>(&mut self, message: M) -> Result<M::Reply, LoginError> {
-        let client = self.client()?;
-        let mut result = Box::pin(client.with_api_key(&self.token).call(&message, RPC_TIMEOUT)).await;
-        if result
-            .as_ref()
-            .is_err_and(|status| status.code() == Code::Unauthenticated)
-        {
-            self.refresh().await?;
-            result = Box::pin(client.with_api_key(&self.token).call(&message, RPC_TIMEOUT)).await;
-        }
-        result.map_err(|status| LoginError::Request(status.into()))
+    /// Sends a request with the login token.
+    async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, Status> {
+        Box::pin(
+            self.client()?
+                .with_api_key(&self.token)
+                .call(&message, RPC_TIMEOUT),
+        )
+        .await
     }
 
     fn client(&self) -> Result<Client, LoginError> {
@@ -420,26 +319,22 @@ impl SavedLogin {
     }
 }
 
-/// The reason for changing a saved login.
-enum Update {
-    /// Half of the login token's lifetime has passed.
-    Due,
-    /// This login token has expired or was rejected.
-    ReplaceToken(String),
-    /// A node rejected the agent key, possibly because the last refresh was too long ago.
-    KeyRejected,
-    /// There is no agent key yet.
-    IssueKey,
-}
-
 impl TokenSource for SavedLogin {
-    fn token<'a>(&'a self, rejected: Option<&'a str>) -> BoxFuture<'a, Result<String, Status>> {
+    fn token<'a>(&'a self, _rejected: Option<&'a str>) -> BoxFuture<'a, Result<String, Status>> {
         Box::pin(async move {
             let login = Self::load(&self.url)?;
-            if login.expires_at <= SystemTime::now() || rejected == Some(login.token.as_str()) {
-                return Ok(self.update(Update::ReplaceToken(login.token)).await?.token);
-            }
-            Ok(login.refresh_if_due().await.token)
+            login.check_in_if_due().await;
+            Ok(login.token)
+        })
+    }
+
+    fn confirm(&self, rpc: Rpc, request: Bytes) -> BoxFuture<'_, Result<(), Status>> {
+        Box::pin(async move {
+            let login = Self::load(&self.url)?;
+            LoginApi::new(&login.url, login.ca.as_deref())?
+                .confirm(&login.token, rpc, request)
+                .await?;
+            Ok(())
         })
     }
 }
@@ -460,18 +355,25 @@ impl TokenSource for AgentKeySource {
     fn token<'a>(&'a self, rejected: Option<&'a str>) -> BoxFuture<'a, Result<String, Status>> {
         Box::pin(async move {
             if rejected.is_some() {
-                // The node has answered, so an issuer's outage must not look like that of the cluster.
-                let updated = self.0.update(Update::KeyRejected).await;
-                updated.map_err(|error| Status::unauthenticated(error.to_string()))?;
+                // If this does not restore the key, the node's next error says why.
+                let _checked_in = SavedLogin::load(&self.0.url)?.check_in().await;
             }
             Ok(self.0.agent_key().await?)
         })
     }
 }
 
+/// A node refreshes a login only when that is due, so checking in twice as often keeps it current.
+fn next_check_in(profile: &Profile) -> SystemTime {
+    SystemTime::now() + Duration::from_secs(profile.refresh_seconds.into()) / 2
+}
+
 /// Checks that RPCs reach a node, because a proxy may forward only the sign-in. An error from a
-/// node proves that the RPC arrived.
-async fn check_connection(url: &String, ca: Option<&Path>) -> Result<(), LoginError> {
+/// node proves that a request arrived.
+async fn check_connection(url: &String, ca: Option<&Path>, api: &LoginApi) -> Result<(), LoginError> {
+    if let Err(error @ LoginError::Unreachable(..)) = api.profile("").await {
+        return Err(error);
+    }
     let client = Client::connect(slice::from_ref(url), ca.unwrap_or(Path::new("")))?;
     match client
         .call(&admin::AccountGetRequest::default(), RPC_TIMEOUT)

@@ -94,7 +94,7 @@ impl FromRequest<RpcClient> for CsrfForm {
 
 /// Detects a cross-origin request from its `Sec-Fetch-Site` and `Origin` headers. A request without
 /// these headers passes, but it still needs the CSRF token.
-fn is_cross_origin(headers: &HeaderMap) -> bool {
+pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     let absent_or_equal =
         |name: &str, expected: &str| headers.get(name).is_none_or(|value| value == expected);
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());

@@ -30,8 +30,12 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn;
 use axum::routing::{get, post};
+pub use form::is_cross_origin;
 use haltgate_http_api::RpcClient;
 pub use layout::security_headers;
+pub use pages::login_request::{
+    CODE_PATH, CONFIRM_PATH, RequestPage, code_page, request_page, return_to_terminal,
+};
 pub use pages::sign_in::{
     OIDC_PATH, SIGN_IN_PATH, continue_sign_in, link_secret, reload_cross_site, sign_in_page,
 };
@@ -67,7 +71,7 @@ pub fn router(client: RpcClient) -> Router {
     Router::new()
         .route("/console", get(overview::show))
         .route("/console/", get(overview::show))
-        .route(account::PATH, get(account::show).post(account::submit))
+        .route(account::PATH, get(account::show))
         .route("/console/search", get(sessions::find))
         .route("/console/agents", get(agents::list))
         .route("/console/agents/{organization}/{agent}", get(agents::show))
@@ -98,7 +102,7 @@ pub fn router(client: RpcClient) -> Router {
         .route("/console/audit/export", get(audit::export))
         .route("/console/audit/{sequence}", get(audit_entry::show))
         .route("/console/cluster", get(cluster::show))
-        .route("/console/keys", get(api_keys::list).post(api_keys::submit))
+        .route(api_keys::PATH, get(api_keys::list).post(api_keys::submit))
         .route("/console/{*unknown}", get(sign_in::not_found))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
         .layer(from_fn(account::redirect_members))

@@ -17,6 +17,7 @@ pub(crate) mod cluster;
 pub(crate) mod guard_editor;
 pub(crate) mod guards;
 pub(crate) mod kill_switch;
+pub(crate) mod login_request;
 pub(crate) mod open_calls;
 pub(crate) mod overview;
 pub(crate) mod session_detail;

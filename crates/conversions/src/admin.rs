@@ -27,11 +27,12 @@ pub mod open_call;
 pub mod policy_simulation;
 pub mod recorded_arguments;
 pub mod run;
-pub mod service_token;
 pub mod time_zone;
 pub mod usage;
 
-use haltgate_decision::{CredentialId, Digest, DurationNs, GuardId, Timestamp};
+use crate::pagination::Page;
+use haltgate_decision::identity::{Identity, Role};
+use haltgate_decision::{AgentId, Attribution, CredentialId, Digest, DurationNs, GuardId, Timestamp};
 use haltgate_protocol::agent::{labels, nanoseconds};
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::proto::shackle::v1::GuardConfig;
@@ -40,9 +41,10 @@ use haltgate_protocol::validate::{
 };
 use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{
-    ClearLabels, ControlSession, EndConsole, Engage, IssueCredential, Principal, PutGuard, Release,
-    ResetLatch, RetireKey, RevokeCredential, SessionAction, SetPriceTable, SetRevocation,
+    ClearLabels, ControlSession, Engage, IssueCredential, Principal, PutGuard, Release, ResetLatch,
+    RetireKey, RevokeCredential, SessionAction, SetPriceTable, SetRevocation, SignOut,
 };
+use haltgate_state_machine::query::CredentialCursor;
 use haltgate_state_machine::query::SessionFilter;
 use haltgate_state_machine::row::price::PriceFile;
 use haltgate_state_machine::row::{Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
@@ -419,16 +421,16 @@ fn set_revocation(
 /// Converts a serial number or key hash from the form that tools print, such as `serial/0A:1B`, to
 /// the form that is derived from certificates, such as `serial/a1b`. An email address becomes
 /// lowercase.
-fn normalize_revocation_key(revocation_key: &str) -> String {
+pub fn normalize_revocation_key(revocation_key: &str) -> String {
     let lowercase = |digits: &str| digits.replace(':', "").to_ascii_lowercase();
     if let Some(digits) = revocation_key.strip_prefix("serial/") {
         format!("serial/{}", lowercase(digits).trim_start_matches('0'))
     } else if let Some(digits) = revocation_key.strip_prefix("spki/") {
         format!("spki/{}", lowercase(digits))
     } else {
-        // The name of a service token follows that of the user, and keeps its case.
+        // The name of a service follows that of the user, and keeps its case.
         let (user, token) = revocation_key.split_at(revocation_key.find(':').unwrap_or(revocation_key.len()));
-        let user = haltgate_decision::identity::Identity::parse_user(user);
+        let user = Identity::parse_user(user);
         user.map_or_else(|_| revocation_key.to_owned(), |user| format!("{user}{token}"))
     }
 }
@@ -448,15 +450,43 @@ pub fn revoked(revocation_key: &str, revoked: &Revoked) -> proto::RevokedIdentit
 
 // --- API keys and console sessions ---
 
-/// Parses a `Credentials.Issue` request. The caller must parse the key's `holder` from the request,
-/// and generate the key's ID and the hash of its secret.
+/// Parses a `Credentials.Issue` request. The last parameter is the stored form of the new key.
 pub fn issue_credential(
     message: &proto::CredentialsIssueRequest,
     caller: Principal,
-    holder: Principal,
     (id, secret): (CredentialId, Digest),
 ) -> Result<IssueCredential, ValidationError> {
     let attribution = haltgate_protocol::attribution::parse(&message.team, &message.user, &message.tags)?;
+    let holder =
+        (!message.identity.is_empty()).then(|| Identity::for_api_key(&message.identity, &message.agents));
+    let holder = holder
+        .transpose()
+        .map_err(|error| ValidationError::new("identity", error.to_string()))?;
+    if !matches!(holder, Some(Identity::Agent(..) | Identity::Sidecar { .. }))
+        && (message.shared_sessions || !message.agents.is_empty() || attribution != *Attribution::EMPTY)
+    {
+        return reject(
+            "identity",
+            "must be an agent or a sidecar for a key with agents, a team, a user, tags or shared sessions",
+        );
+    }
+    if message.halts_only
+        && !matches!(
+            holder,
+            Some(Identity::User {
+                role: Role::Operator | Role::Admin,
+                ..
+            })
+        )
+    {
+        return reject(
+            "halts_only",
+            "needs an identity with the role operator, such as cluster/operator/pager",
+        );
+    }
+    if let Some(Identity::User { name, .. }) = &holder {
+        self::id("identity", AgentId::parse(name.as_str()))?;
+    }
     visible_name("label", &message.label, 0, LABEL_BYTES_MAX)?;
     let mut fingerprint = Fingerprint::new("issue_credential").text(&message.identity);
     for agent in &message.agents {
@@ -465,15 +495,17 @@ pub fn issue_credential(
     let fingerprint = fingerprint
         .number(u64::from(message.ttl_seconds))
         .flag(message.shared_sessions)
+        .flag(message.halts_only)
         .optional_text("attribution", &attribution.to_string())
         .optional_text("label", &message.label);
     Ok(IssueCredential {
         by: caller,
         id,
-        holder: Principal {
+        holder: holder.map(|holder| Principal {
             attribution: attribution.into_stored(),
-            ..holder
-        },
+            ..Principal::from(&holder)
+        }),
+        halts_only: message.halts_only,
         label: Some(message.label.clone()).filter(|label| !label.is_empty()),
         secret,
         valid_for: DurationNs::from_secs(u64::from(message.ttl_seconds)),
@@ -488,7 +520,7 @@ pub fn revoke_credential(
     caller: Principal,
 ) -> Result<RevokeCredential, ValidationError> {
     let key_id = id("key_id", CredentialId::parse(&message.key_id))?;
-    bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
+    bounded("reason", &message.reason, 0, REASON_BYTES_MAX)?;
     let request = Fingerprint::new("revoke_credential")
         .text(&message.key_id)
         .text(&message.reason)
@@ -501,23 +533,43 @@ pub fn revoke_credential(
     })
 }
 
-/// Parses a `Credentials.EndConsole` request, which signs a user out of the console. The caller
-/// must parse `user` from the request's `identity` field.
-pub fn end_console(
-    message: &proto::CredentialsEndConsoleRequest,
+/// Parses a `Credentials.SignOut` request.
+pub fn sign_out(
+    message: proto::CredentialsSignOutRequest,
     caller: Principal,
-    user: Principal,
-) -> Result<EndConsole, ValidationError> {
-    bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
-    Ok(EndConsole {
+) -> Result<SignOut, ValidationError> {
+    bounded("reason", &message.reason, 0, REASON_BYTES_MAX)?;
+    let (user, only) = match message.identity.as_str() {
+        "" => (caller.clone(), caller.credential.clone()),
+        path => match Identity::parse_user(path) {
+            Ok(user) => (Principal::from(&user), None),
+            Err(error) => return Err(ValidationError::new("identity", error.to_string())),
+        },
+    };
+    Ok(SignOut {
         by: caller,
         user,
-        only: None,
-        reason: message.reason.clone(),
+        only,
+        reason: message.reason,
     })
 }
 
-/// Converts an API key to a message, without its secret.
+/// Parses the page of a `Credentials.List` request. Its token has the form `ORGANIZATION/GROUP/ID`.
+pub fn credential_page(
+    message: &proto::CredentialsListRequest,
+) -> Result<Page<CredentialCursor>, ValidationError> {
+    crate::pagination::parse(message.page_size, &message.page_token, |token| {
+        let (organization, rest) = token.split_once('/')?;
+        let (group, id) = rest.rsplit_once('/')?;
+        Some((
+            organization.to_owned(),
+            group.to_owned(),
+            CredentialId::parse(id).ok()?,
+        ))
+    })
+}
+
+/// Converts a stored API key to its wire form.
 pub fn credential(id: &CredentialId, credential: &Credential) -> proto::Credential {
     let holder = &credential.holder;
     // Only a sidecar's key acts for a list of agents.
@@ -535,6 +587,8 @@ pub fn credential(id: &CredentialId, credential: &Credential) -> proto::Credenti
         tags: holder.attribution().tag_texts().collect(),
         label: credential.label.clone().unwrap_or_default(),
         last_used_at_ns: credential.last_used_at.map_or(0, nanoseconds),
+        owner: credential.owner(),
+        halts_only: credential.halts_only,
     }
 }
 

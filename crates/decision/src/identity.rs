@@ -23,20 +23,20 @@ pub fn parse_user(name: &str) -> Option<(Option<&str>, &str)> {
     .then_some((organization, role))
 }
 
-/// Separates the issuer's user name from the token's name in the identity of a service token, such
+/// Separates the issuer's user name from the service's name in the identity of a service key, such
 /// as `cluster/operator/ada:billing`. No user name can contain this character.
-pub const TOKEN_SEPARATOR: char = ':';
+pub const SERVICE_SEPARATOR: char = ':';
 
-/// Returns whether an identity belongs to a service token.
-pub fn is_token(identity: &str) -> bool {
-    identity.contains(TOKEN_SEPARATOR)
+/// Returns whether an identity belongs to a service key.
+pub fn is_service_key(identity: &str) -> bool {
+    identity.contains(SERVICE_SEPARATOR)
 }
 
-/// Returns the user name in an identity, without the role. For a service token, this is the user
-/// name of its issuer.
+/// Returns the user name in an identity, without the role. For a service key, this is the user name
+/// of its issuer.
 pub fn user_name(identity: &str) -> &str {
     let name = identity.rsplit('/').next().unwrap_or(identity);
-    name.split_once(TOKEN_SEPARATOR).map_or(name, |(user, _)| user)
+    name.split_once(SERVICE_SEPARATOR).map_or(name, |(user, _)| user)
 }
 
 /// Returns the *member identity*, which stands for a user regardless of the user's roles.

@@ -45,7 +45,6 @@ pub async fn check_cluster(cluster: &RemoteOptions, api_key: Option<&str>) -> Ve
     });
     if let Ok(remote) = cluster.connect() {
         problems.extend(check_api_keys(&remote, api_key).await);
-        problems.extend(check_tokens(&remote).await);
         problems.extend(check_guards(&remote).await);
         problems.extend(check_unresolved_calls(&remote).await);
         problems.extend(check_detectors(&remote).await);
@@ -92,24 +91,6 @@ async fn check_detectors(remote: &Remote) -> Vec<Problem> {
     }))
 }
 
-/// Reports service tokens that expire soon. A pager's token is rarely used, so its expiry would
-/// otherwise be noticed only during an incident.
-async fn check_tokens(remote: &Remote) -> Vec<Problem> {
-    let tokens = match remote.list(admin::TokensListRequest::default()).await {
-        Ok(tokens) => tokens,
-        Err(error) => return check_failed("service tokens", &error),
-    };
-    let warn_before = unix_nanos(SystemTime::now() + KEY_EXPIRY_WARNING);
-    let expiring = tokens.iter().filter(|token| token.expires_at_ns < warn_before);
-    Vec::from_iter(expiring.map(|token| {
-        let (id, identity, expires_at) = (&token.token_id, &token.identity, output::utc(token.expires_at_ns));
-        Problem::new(
-            format!("service token {id} of {identity} expires at {expires_at}"),
-            "issue a replacement with `haltgate access token issue`",
-        )
-    }))
-}
-
 /// Reports API keys that expire soon or are unused, and whether `configured_key` is invalid.
 async fn check_api_keys(remote: &Remote, configured_key: Option<&str>) -> Vec<Problem> {
     let keys = match remote.list(admin::CredentialsListRequest::default()).await {
@@ -122,7 +103,7 @@ async fn check_api_keys(remote: &Remote, configured_key: Option<&str>) -> Vec<Pr
         let (id, identity, expires_at) = (&key.key_id, &key.identity, output::utc(key.expires_at_ns));
         problems.push(Problem::new(
             format!("API key {id} of {identity} expires at {expires_at}"),
-            format!("issue a replacement with `haltgate access api-key issue {identity}`"),
+            "issue a replacement with `haltgate access api-key issue`",
         ));
     }
     // A key has the form `hg_<id>_<secret>`.

@@ -102,6 +102,16 @@ async fn call(rpc: Rpc, client: CallerClient, body: Body) -> Result<Response, Pr
         .into_response())
 }
 
+/// Converts the encoded request of an RPC to JSON, without the fields that have default values.
+/// Returns `None` if the request is malformed.
+pub fn request_json(rpc: Rpc, request: &[u8]) -> Option<serde_json::Value> {
+    let message = DynamicMessage::decode(descriptor(rpc)?.input(), request).ok()?;
+    let options = JSON_OPTIONS.skip_default_fields(true);
+    message
+        .serialize_with_options(serde_json::value::Serializer, &options)
+        .ok()
+}
+
 pub(crate) fn descriptor(rpc: Rpc) -> Option<MethodDescriptor> {
     static POOL: LazyLock<Option<DescriptorPool>> =
         LazyLock::new(|| DescriptorPool::decode(haltgate_protocol::proto::DESCRIPTORS).ok());

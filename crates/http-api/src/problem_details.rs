@@ -57,6 +57,11 @@ const fn describe(code: Code) -> (StatusCode, &'static str, &'static str) {
             "Permission denied",
             "An API key can act only as the agent that it was issued for. Issue a key for the agent that makes the request. For the admin API, `detail` names the role or permission that is missing.",
         ),
+        Code::ConfirmationRequired => (
+            StatusCode::FORBIDDEN,
+            "Confirmation required",
+            "A login needs a confirmation in the browser for this request. Use the CLI, or a service key.",
+        ),
         Code::SessionNotFound => (
             StatusCode::NOT_FOUND,
             "Session not found",

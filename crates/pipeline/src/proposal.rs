@@ -2,13 +2,12 @@
 
 use haltgate_conversions::refusal_error;
 use haltgate_protocol::RpcError;
-use haltgate_state_machine::command::{AbortCall, ForgetAnswer, IssuePersonalKey, ReconcileCall, SignOut};
+use haltgate_state_machine::command::{AbortCall, ForgetAnswer, ReconcileCall, SignOut};
 use haltgate_state_machine::command::{
     ChangeBudget, ChangeChannel, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport,
-    EndConsole, EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec,
-    PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn, ResetLatch,
-    RetireKey, RevealSecrets, RevokeCredential, RevokeToken, SetIssuer, SetPriceTable, SetRevocation,
-    ViewArguments,
+    EndSession, Engage, EraseArguments, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard,
+    Redeem, Register, Release, RenewHolds, RequireCheckIn, ResetLatch, RetireKey, RevealSecrets,
+    RevokeCredential, SetIssuer, SetPriceTable, SetRevocation, ViewArguments,
 };
 use haltgate_state_machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
@@ -93,13 +92,9 @@ proposals! {
     SetPriceTable => SetPriceTable { Reply::Done(value) => value } -> CommitPosition;
     SetRevocation  => SetRevocation  { Reply::Done(value) => (value, false), Reply::NeedsSecondApprover(value) => (value, true) } -> (CommitPosition, bool);
     IssueCredential  => IssueCredential  { Reply::Issued(value) => value } -> Issued;
-    IssuePersonalKey => IssuePersonalKey { Reply::Issued(value) => value } -> Issued;
     SignOut          => SignOut          { Reply::Done(value) => value } -> CommitPosition;
-    IssueToken       => IssueToken       { Reply::Issued(value) => value } -> Issued;
-    RevokeToken      => RevokeToken      { Reply::Done(value) => value } -> CommitPosition;
     RevokeCredential => RevokeCredential { Reply::Done(value) => value } -> CommitPosition;
     OpenConsole => OpenConsole { Reply::Issued(value) => value } -> Issued;
-    EndConsole  => EndConsole  { Reply::Done(value) => value } -> CommitPosition;
     RevealSecrets => RevealSecrets { Reply::Done(value) => value } -> CommitPosition;
     ViewArguments => ViewArguments { Reply::Done(value) => value } -> CommitPosition;
     EraseArguments => EraseArguments { Reply::Done(value) => value } -> CommitPosition;

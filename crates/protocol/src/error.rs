@@ -33,6 +33,8 @@ pub enum Code {
     /// The credential is valid, but does not permit the request. It is sent as
     /// AUTHENTICATION_FAILED.
     PermissionDenied,
+    /// A saved login may send this request only after its user has confirmed it in a browser.
+    ConfirmationRequired,
     /// The caller exceeded a rate limit.
     RateLimited,
     /// Other calls have reserved the budget that a model call needs. Nothing was recorded,
@@ -57,11 +59,12 @@ pub enum Code {
 
 impl Code {
     /// All error codes.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::ProtocolVersionMismatch,
         Self::SessionNotFound,
         Self::Unauthenticated,
         Self::PermissionDenied,
+        Self::ConfirmationRequired,
         Self::RateLimited,
         Self::BudgetHeld,
         Self::MessageTooLarge,
@@ -85,6 +88,7 @@ impl Code {
             Self::SessionNotFound => "SESSION_NOT_FOUND",
             Self::Unauthenticated => "AUTHENTICATION_FAILED",
             Self::PermissionDenied => "AUTHENTICATION_FAILED",
+            Self::ConfirmationRequired => "CONFIRMATION_REQUIRED",
             Self::RateLimited => "RATE_LIMITED",
             Self::BudgetHeld => "BUDGET_HELD",
             Self::MessageTooLarge => "MESSAGE_TOO_LARGE",
@@ -223,6 +227,11 @@ mod tests {
             ),
             (Code::RateLimited, "RATE_LIMITED", Grpc::ResourceExhausted),
             (Code::BudgetHeld, "BUDGET_HELD", Grpc::ResourceExhausted),
+            (
+                Code::ConfirmationRequired,
+                "CONFIRMATION_REQUIRED",
+                Grpc::PermissionDenied,
+            ),
             (
                 Code::MessageTooLarge,
                 "MESSAGE_TOO_LARGE",

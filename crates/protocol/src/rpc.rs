@@ -152,23 +152,14 @@ macro_rules! rpcs {
                 IssuersDelete         Delete              delete(IssuersDeleteRequest)                     IssuersDeleteResponse         CLUSTER_ADMIN   one
             }
             "haltgate.admin.v1.Credentials" = admin_v1, credentials, Urgent {
-                CredentialsIssue      Issue               issue(CredentialsIssueRequest)                   CredentialsIssueResponse      OPERATE         one
-                CredentialsList       List                list(CredentialsListRequest)                     CredentialsListResponse       READ            one
-                CredentialsRevoke     Revoke              revoke(CredentialsRevokeRequest)                 CredentialsRevokeResponse     OPERATE         one
-                CredentialsOpenConsole OpenConsole        open_console(CredentialsOpenConsoleRequest)      CredentialsOpenConsoleResponse USE_CONSOLE    one
-                CredentialsLeaveConsole LeaveConsole      leave_console(CredentialsLeaveConsoleRequest)    CredentialsLeaveConsoleResponse USE_CONSOLE   one
-                CredentialsEndConsole EndConsole          end_console(CredentialsEndConsoleRequest)        CredentialsEndConsoleResponse OPERATE         one
-            }
-            "haltgate.admin.v1.Tokens" = admin_v1, tokens, Urgent {
-                TokensIssue           Issue               issue(TokensIssueRequest)                        TokensIssueResponse           READ            one
-                TokensList            List                list(TokensListRequest)                          TokensListResponse            READ            one
-                TokensRevoke          Revoke              revoke(TokensRevokeRequest)                      TokensRevokeResponse          READ            one
+                CredentialsIssue      Issue               issue(CredentialsIssueRequest)                   CredentialsIssueResponse      ALL_USERS       one
+                CredentialsList       List                list(CredentialsListRequest)                     CredentialsListResponse       ALL_USERS       one
+                CredentialsRevoke     Revoke              revoke(CredentialsRevokeRequest)                 CredentialsRevokeResponse     ALL_USERS       one
+                CredentialsOpenConsole OpenConsole        open_console(CredentialsOpenConsoleRequest)      CredentialsOpenConsoleResponse ALL_USERS      one
+                CredentialsSignOut    SignOut             sign_out(CredentialsSignOutRequest)              CredentialsSignOutResponse    ALL_USERS       one
             }
             "haltgate.admin.v1.Account" = admin_v1, account, Call {
                 AccountGet            Get                 get(AccountGetRequest)                           AccountGetResponse            MEMBERS         one
-                AccountIssueKey       IssueKey            issue_key(AccountIssueKeyRequest)                AccountIssueKeyResponse       MEMBERS         one
-                AccountRevokeKey      RevokeKey           revoke_key(AccountRevokeKeyRequest)              AccountRevokeKeyResponse      MEMBERS         one
-                AccountSignOut        SignOut             sign_out(AccountSignOutRequest)                  AccountSignOutResponse        MEMBERS         one
             }
             "haltgate.audit.v1.Audit" = audit_v1, audit, Urgent {
                 AuditStream           Stream              stream(AuditStreamRequest)                       AuditStreamResponse           AUDIT           many
@@ -277,11 +268,7 @@ impl Rpc {
                 | Self::IdentitiesRevoke
                 | Self::IssuersDelete
                 | Self::CredentialsRevoke
-                | Self::TokensRevoke
-                | Self::AccountRevokeKey
-                | Self::AccountSignOut
-                | Self::CredentialsLeaveConsole
-                | Self::CredentialsEndConsole
+                | Self::CredentialsSignOut
         )
     }
 

@@ -145,7 +145,7 @@ pub async fn run(options: Options) -> Result<(), CliError> {
     let mut upstreams = Upstreams::new(options.intercepts);
     // The requests of a nested run must pass through the outer run, and not go to the central proxy.
     let login = connection.login()?.filter(|_| enclosing_run().is_none());
-    let central_proxy_url = login.and_then(|login| login.proxy_url);
+    let central_proxy_url = login.and_then(|login| login.profile.proxy_url);
     let placeholders = central_proxy_url
         .as_ref()
         .map(|url| upstreams.add_placeholder_keys(url, &dir));

@@ -138,7 +138,7 @@ macro_rules! from_variable {
 from_variable! { true: String, PathBuf, SocketAddr, LogFormat, Option<String>, Option<PathBuf>, Option<SocketAddr> }
 from_variable! { true: Option<Location> }
 from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Vec<PathBuf>, Vec<MemberEntry> }
-from_variable! { false: Option<bool> }
+from_variable! { false: Option<bool>, Vec<ipnet::IpNet> }
 from_variable! { true: Option<HttpProxy> }
 
 section! { "node" NodeSection
@@ -324,6 +324,9 @@ section! { "console" ConsoleSection
     /// The base URL of the console in links, such as `https://haltgate.example:8443`. The default
     /// is this node's host with the port of `listen.https`.
     url: Option<String> = None;
+    /// The networks of the reverse proxies, such as `["10.0.0.0/24"]`. Only they can state the
+    /// address from which a user signs in, with the header `X-Forwarded-For`.
+    trusted_proxies: Vec<ipnet::IpNet> = Vec::new();
 }
 
 const fn unspecified(port: u16) -> SocketAddr {

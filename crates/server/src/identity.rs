@@ -5,7 +5,7 @@ pub(crate) mod caller;
 pub(crate) mod quota_key;
 pub mod revocation_key;
 
-use haltgate_decision::identity::{Identity, IdentityError};
+use haltgate_decision::identity::{Identity, IdentityError, SERVICE_SEPARATOR};
 use haltgate_state_machine::command::Principal;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -35,7 +35,8 @@ pub fn from_certificate(trust_domain: &str, der: &[u8]) -> Result<Identity, Iden
 
 /// Rebuilds the identity of an API key's holder from its stored form.
 pub fn from_holder(holder: &Principal) -> Result<Identity, IdentityError> {
-    let mut identity = Identity::for_api_key(&holder.name, &[])?;
+    let path = holder.name.split(SERVICE_SEPARATOR).next().unwrap_or_default();
+    let mut identity = Identity::for_api_key(path, &[])?;
     if let Identity::Sidecar { agents, .. } = &mut identity {
         agents.clone_from(&holder.agents);
     }

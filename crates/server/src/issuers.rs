@@ -13,6 +13,7 @@ pub(crate) mod jwt;
 pub(crate) mod key_cache;
 pub(crate) mod trusted_issuer;
 
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -36,6 +37,8 @@ pub struct Issuers {
     /// The runtime on which keys are fetched.
     runtime: Handle,
     cache: Mutex<CachedList>,
+    /// The directory for the last known keys of each issuer.
+    data_dir: PathBuf,
 }
 
 /// The issuers as of a halt epoch, which every change to an issuer increments.
@@ -47,12 +50,13 @@ struct CachedList {
 
 impl Issuers {
     /// Creates the list. Its background tasks run on the current runtime until it is dropped.
-    pub fn start(cluster: ClusterAccess, connections: Connections) -> Arc<Self> {
+    pub fn start(cluster: ClusterAccess, connections: Connections, data_dir: &Path) -> Arc<Self> {
         let issuers = Arc::new(Self {
             cluster,
             connections: Arc::new(connections),
             runtime: Handle::current(),
             cache: Mutex::default(),
+            data_dir: data_dir.to_owned(),
         });
         tokio::spawn(prefetch(Arc::downgrade(&issuers)));
         issuers
@@ -65,9 +69,10 @@ impl Issuers {
         if cache.halt_epoch != halt_epoch {
             let _entered = self.runtime.enter();
             let stored = self.cluster.read_local(|view| query::issuers(view))?;
-            let issuers = stored
-                .into_iter()
-                .map(|(id, settings)| TrustedIssuer::new(id, settings, &self.connections, &cache.issuers));
+            let known = cache.halt_epoch.map(|_| cache.issuers.as_slice());
+            let issuers = stored.into_iter().map(|(id, settings)| {
+                TrustedIssuer::new(id, settings, &self.connections, known, &self.data_dir)
+            });
             let issuers = Arc::new(Vec::from_iter(issuers));
             *cache = CachedList { halt_epoch, issuers };
         }

@@ -5,10 +5,9 @@
 //! *refusal* rejects one command, whereas a *fault* stops the node.
 
 use haltgate_audit::Entry;
-use haltgate_decision::identity::is_token;
 
 use crate::apply_context::{ApplyContext, ApplyError, ApplyInput, ApplyResult};
-use crate::command::{Batch, Command, Principal};
+use crate::command::{Batch, Command};
 use crate::event::Event;
 use crate::row::refusal::{AccessError, Refusal};
 use crate::row::reply::Reply;
@@ -117,19 +116,17 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
     if caller.is_proxy_itself() && !matches!(command, Command::PostExec(_) | Command::RenewHolds(_)) {
         return Err(ctx.permission_denied(caller, AccessError::Cluster));
     }
-    // A caller that used an API key or a console login also needs that credential to be valid.
+    // A caller that used an API key or a login also needs that credential to be valid.
     if let Some(id) = &caller.credential {
         // Logging out twice succeeds, so that the request can be retried if its reply is lost.
-        if is_sign_out(caller, command) && ctx.find::<Credential>(id)?.is_none() {
+        let ends_itself = matches!(command, Command::SignOut(end) if end.only.as_ref() == Some(id));
+        if ends_itself && ctx.find::<Credential>(id)?.is_none() {
             return Ok(());
         }
         credential::check(ctx, id, caller, command)?;
     }
-    if is_token(&caller.name) && !credential::token_permits(ctx, caller, command)? {
-        return Err(ctx.permission_denied(caller, AccessError::TokenLimits));
-    }
     if !command.is_agent_request()
-        && (caller.issuer.is_some() || (caller.is_member() && !is_self_service(caller, command)))
+        && (caller.issuer.is_some() || (caller.is_member() && !is_self_service(command)))
     {
         return Err(ctx.permission_denied(caller, AccessError::SignInLimits));
     }
@@ -144,22 +141,15 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
     }
 }
 
-/// Returns whether a command only ends the credential with which it was sent.
-fn is_sign_out(caller: &Principal, command: &Command) -> bool {
-    match command {
-        Command::EndConsole(end) => end.only.is_some() && end.only == caller.credential,
-        Command::SignOut(_) => true,
-        _ => false,
-    }
-}
-
-/// Returns whether a member may send a command.
-fn is_self_service(caller: &Principal, command: &Command) -> bool {
-    match command {
-        Command::IssuePersonalKey(_) | Command::RevokeCredential(_) | Command::OpenConsole(_) => true,
-        Command::EndConsole(end) if end.user.name == caller.name => true,
-        _ => is_sign_out(caller, command),
-    }
+/// Returns whether a member may send a command. Each of these limits a member to their own account.
+const fn is_self_service(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::IssueCredential(_)
+            | Command::RevokeCredential(_)
+            | Command::OpenConsole(_)
+            | Command::SignOut(_)
+    )
 }
 
 /// Calls the handler for a command.
@@ -206,16 +196,13 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::SetPriceTable(set) => op::cluster::set_price_table(ctx, set),
         Command::IssueCredential(command) => op::api_key::issue(ctx, command),
         Command::RevokeCredential(command) => op::api_key::revoke(ctx, command),
-        Command::IssueToken(command) => op::service_token::issue(ctx, command),
-        Command::RevokeToken(command) => op::service_token::revoke(ctx, command),
-        Command::OpenConsole(command) => op::console_session::open(ctx, command),
-        Command::TouchConsoleSession(touch) => op::console_session::touch(ctx, touch),
-        Command::EndConsole(command) => op::console_session::end(ctx, command),
+        Command::OpenConsole(command) => op::login::open_console(ctx, command),
+        Command::TouchConsoleSession(touch) => op::login::touch(ctx, touch),
         Command::SetIssuer(command) => op::issuer::apply(ctx, command),
         Command::SignIn(command) => op::sign_in::apply(ctx, command),
-        Command::IssuePersonalKey(command) => op::sign_in::issue_key(ctx, command),
         Command::SuspendUser(command) => op::sign_in::suspend(ctx, command),
-        Command::SignOut(command) => op::sign_in::sign_out(ctx, command),
+        Command::SignOut(command) => op::login::sign_out(ctx, command),
+        Command::UpdateLogin(command) => op::login::update(ctx, command),
         Command::ChangeChannel(change) => op::channel::apply(ctx, change),
         Command::AdvanceChannelCursor(advance) => op::audit_log::advance_cursor(ctx, advance),
     }

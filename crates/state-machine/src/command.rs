@@ -24,7 +24,7 @@ use haltgate_decision::{
     ModelAliases, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName,
     ToolPattern,
 };
-pub use sign_in::{IssuePersonalKey, SetIssuer, SignIn, SignOut, SuspendUser};
+pub use sign_in::{SetIssuer, SignIn, SignInPurpose, SignOut, SuspendUser, UpdateLogin};
 
 pub use crate::principal::{IssuerRef, Principal};
 pub use crate::row::Successor;
@@ -32,7 +32,6 @@ use crate::row::answer::{AnswerId, Rememberable};
 use crate::row::budget_id::BudgetTarget;
 use crate::row::channel::ChannelId;
 use crate::row::conversation::ConversationMarkers;
-use crate::row::credential::TokenAccess;
 use crate::row::detector::Severity;
 use crate::row::erasure::ErasureScope;
 use crate::row::outcome::ReconciledOutcome;
@@ -119,8 +118,6 @@ haltgate_decision::stored! {
         28 OpenConsole(OpenConsole),
         /// Extends a console session that is in use.
         29 TouchConsoleSession(TouchConsoleSession),
-        /// Ends a user's console sessions.
-        30 EndConsole(EndConsole),
         /// Records the delivery progress of a notification channel.
         31 AdvanceChannelCursor(AdvanceChannelCursor),
         /// Removes labels from a session, its run and its agent.
@@ -145,10 +142,6 @@ haltgate_decision::stored! {
         61 EraseArguments(EraseArguments),
         /// Records that a node prunes the audit log, or places or releases a legal hold.
         70 RecordRetention(RecordRetention),
-        /// Issues a service token.
-        80 IssueToken(IssueToken),
-        /// Revokes a service token.
-        81 RevokeToken(RevokeToken),
         /// Records a detector's report, which can pause or halt a scope.
         160 DetectorReport(DetectorReport),
         /// Records that a detector is running.
@@ -163,9 +156,9 @@ haltgate_decision::stored! {
         230 SetIssuer(SetIssuer),
         /// Records a person's sign-in.
         231 SignIn(SignIn),
-        /// Issues a personal key.
-        232 IssuePersonalKey(IssuePersonalKey),
-        /// Ends a login.
+        /// Changes a login request or a refresh token.
+        232 UpdateLogin(UpdateLogin),
+        /// Ends one or all logins of a user.
         233 SignOut(SignOut),
         /// Ends a user's access until the next sign-in.
         234 SuspendUser(SuspendUser),
@@ -195,11 +188,10 @@ impl_caller! {
     Register PreExec PostExec EndSession ChangeBudget
     PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
-    IssueToken RevokeToken SetPriceTable SetIssuer IssuePersonalKey SignOut
-    EndConsole RevealSecrets RenewHolds ViewArguments EraseArguments;
+    SetPriceTable SetIssuer SignOut RevealSecrets RenewHolds ViewArguments EraseArguments;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
-        | Self::RecordRetention(_) | Self::SignIn(_) | Self::SuspendUser(_)
+        | Self::RecordRetention(_) | Self::SignIn(_) | Self::SuspendUser(_) | Self::UpdateLogin(_)
 }
 
 impl Register {
@@ -1094,8 +1086,8 @@ haltgate_decision::stored! {
         0 by: Principal,
         /// The ID of the new key.
         1 id: CredentialId,
-        /// The identity that the key authenticates: an agent, or a sidecar with its agents.
-        2 holder: Principal,
+        /// The identity that the key acts as, or `None` for a personal key of the caller.
+        2 holder: Option<Principal>,
         /// The SHA-256 digest of the key's secret. The secret itself never enters the log.
         3 secret: Digest,
         /// The lifetime of the key.
@@ -1106,6 +1098,8 @@ haltgate_decision::stored! {
         6 shared_sessions: bool,
         /// A description of the key.
         7 label: Option<String>,
+        /// Whether the key can only engage halts.
+        8 halts_only: bool,
     }
 
     /// Revokes an API key.
@@ -1120,44 +1114,10 @@ haltgate_decision::stored! {
         3 request: Request,
     }
 
-    /// Issues a service token.
-    pub struct IssueToken {
-        /// The issuer.
-        0 by: Principal,
-        /// The ID of the new token.
-        1 id: CredentialId,
-        /// The SHA-256 digest of the token's secret. The secret itself never enters the log.
-        2 secret: Digest,
-        /// The name of the token, which has the same syntax as the name of an agent.
-        3 name: AgentId,
-        /// The role of the token.
-        4 role: String,
-        /// The organization to which the token is limited, or `None` for that of the issuer.
-        5 organization: Option<OrganizationId>,
-        /// The part of the role's permissions that the token has.
-        6 access: TokenAccess,
-        /// The lifetime of the token.
-        7 valid_for: DurationNs,
-        /// The idempotency key.
-        8 request: Request,
-    }
-
-    /// Revokes a service token.
-    pub struct RevokeToken {
-        /// The authenticated caller.
-        0 by: Principal,
-        /// The ID of the token.
-        1 id: CredentialId,
-        /// The caller's reason, for the audit log.
-        2 reason: String,
-        /// The idempotency key.
-        3 request: Request,
-    }
-
     /// Creates a console link, or exchanges one for a console session.
     pub struct OpenConsole {
-        /// The user. Presenting a certificate or a login creates a link. Presenting a link creates
-        /// a session, which consumes the link.
+        /// The user. Presenting a certificate creates a link. Presenting a link creates a session,
+        /// which consumes the link.
         0 by: Principal,
         /// The ID of the new link or session.
         1 id: CredentialId,
@@ -1229,18 +1189,6 @@ haltgate_decision::stored! {
         4 reason: String,
         /// The idempotency key.
         5 request: Request,
-    }
-
-    /// Ends a user's console sessions.
-    pub struct EndConsole {
-        /// The authenticated caller.
-        0 by: Principal,
-        /// The user whose sessions end.
-        1 user: Principal,
-        /// The one session to end, or `None` to end all of them.
-        2 only: Option<CredentialId>,
-        /// The caller's reason, for the audit log.
-        3 reason: String,
     }
 
     /// Records an authorization failure of the API layer in the audit log.

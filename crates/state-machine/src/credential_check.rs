@@ -57,7 +57,12 @@ pub(crate) fn is_trusted(
     let Some((state, user)) = state.zip(rows.get::<User>(&origin.member)?) else {
         return Ok(false);
     };
-    if !state.accepts(origin) {
+    // Personal keys have no roles and are hard to replace, so they survive most changes.
+    let oldest_revision = match credential.is_api_key() {
+        true => state.first_trusted_revision,
+        false => state.revision,
+    };
+    if origin.issuer.revision < oldest_revision {
         return Ok(false);
     }
     // The last sign-in may have used another client of the same provider.

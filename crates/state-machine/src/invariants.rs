@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_decision::identity::user_name;
 use haltgate_decision::{
-    AgentId, ApprovalId, CredentialId, GuardId, Keyword, NanoUsd, OrganizationId, RequestId, SessionId,
-    Timestamp,
+    AgentId, ApprovalId, AttributeValue, CredentialId, Keyword, NanoUsd, OrganizationId, RequestId,
+    SessionId, Timestamp,
 };
 pub use usage::AuditedUsage;
 
@@ -50,7 +50,7 @@ pub fn check<R: Rows>(rows: &R) -> Result<Vec<String>, Fault> {
 pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
     let (first, last) = (SessionId::below_all(), SessionId::above_all());
     let first_organization = OrganizationId::below_all;
-    let last_scope = || ScopeId::Guard(OrganizationId::above_all(), GuardId::above_all());
+    let last_scope = || ScopeId::User(OrganizationId::above_all(), AttributeValue::above_all());
     let (first_run, last_run) = RunId::range(None, None);
     // Each pair is the key range of one table. The upper bound is excluded.
     let tables = [
@@ -108,7 +108,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         ),
         (
             Key::Credential(CredentialId::below_all()),
-            Key::Credential(CredentialId::above_all()),
+            Key::LoginIndex(char::MAX.to_string(), CredentialId::above_all()),
         ),
         usage::all_rows(),
         (
@@ -120,7 +120,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         (Key::AllowedCall((0, 0)), Key::AllowedCall((u64::MAX, u64::MAX))),
         (
             Key::Issuer(Keyword::below_all()),
-            Key::PersonalKeyIndex(OrganizationId::above_all(), CredentialId::above_all()),
+            Key::LoginRequest(char::MAX.to_string()),
         ),
         revocation_range(None),
         check_in_range(None),

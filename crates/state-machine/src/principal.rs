@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use haltgate_decision::identity::{AgentPattern, Identity, TOKEN_SEPARATOR, member_identity, parse_user};
+use haltgate_decision::identity::{AgentPattern, Identity, SERVICE_SEPARATOR, member_identity, parse_user};
 use haltgate_decision::{
     AgentId, Attribute, AttributeValue, Attribution, CredentialId, Keyword, OrganizationId, SessionId,
 };
@@ -22,8 +22,8 @@ haltgate_decision::stored! {
         /// The keys other than `name` under which a certificate can be revoked: its serial
         /// number and its public key. To keep commands small, an agent has them only in PreExec and
         /// Delegate.
-        /// For a service token, these are all keys of its issuer and a key for the token itself. For an
-        /// API key that a user has issued in their own name, they are those of that user.
+        /// A user also has the member identity here, and a service key has `key/ID`. An API key that
+        /// a user has issued in their own name has the keys of that user.
         5 certificate_keys: Option<Vec<String>>,
         /// The identity of the LLM proxy that sent the command. It equals `name` if the proxy acts
         /// for itself, and not for the holder of an API key.
@@ -135,10 +135,10 @@ impl Principal {
     }
 
     /// Returns the organization and the name of a detector, or `None` for any other role. A detector
-    /// that uses a service token has the name of the token.
+    /// that uses a service key has the name of the service.
     pub fn detector_id(&self) -> Option<(OrganizationId, AgentId)> {
         parse_user(&self.name).filter(|(_, role)| *role == "detector")?;
-        let name = self.name.rsplit(['/', TOKEN_SEPARATOR]).next()?;
+        let name = self.name.rsplit(['/', SERVICE_SEPARATOR]).next()?;
         Some((self.organization.clone()?, AgentId::parse(name).ok()?))
     }
 
@@ -199,6 +199,19 @@ impl Principal {
     /// Returns whether the caller acts in the role `member`.
     pub fn is_member(&self) -> bool {
         parse_user(&self.name).is_some_and(|(_, role)| role == "member")
+    }
+
+    /// Returns whether the caller acts in the role `operator` or `admin`.
+    pub(crate) fn is_operator(&self) -> bool {
+        matches!(parse_user(&self.name), Some((_, "operator" | "admin")))
+    }
+
+    /// Returns the ID of the organization, or an empty string for a cluster-wide role.
+    pub(crate) fn organization_name(&self) -> String {
+        self.organization
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default()
     }
 
     /// Returns whether the caller is a sidecar.

@@ -23,9 +23,7 @@ use std::ops::ControlFlow;
 use std::str::FromStr;
 
 pub use answers::answers;
-pub use api_keys::{
-    CredentialCursor, TokenCursor, credential, credential_at, credentials, personal_keys, tokens,
-};
+pub use api_keys::{CredentialCursor, credential, credential_at, credentials};
 pub use blocked::{Block, BlockCause, Blocked, blocked};
 pub use budgets::{
     BalanceFilter, balances, balances_of_session, budgets, caller_balances, corrected_balances,
@@ -463,17 +461,8 @@ pub fn halts<R: Rows>(
     };
     let mut ranges = accessible_ranges(by);
     let (first, last) = RunId::range(by.organization.as_ref(), None);
-    let [teams, users] = [Scope::Team, Scope::User].map(|scope| {
-        ScopeRange::Range(
-            scope(first.organization.clone(), AttributeValue::below_all()),
-            scope(last.organization.clone(), AttributeValue::above_all()),
-        )
-    });
-    ranges.extend([
-        ScopeRange::Range(Scope::Run(first), Scope::Run(last)),
-        teams,
-        users,
-    ]);
+    ranges.push(ScopeRange::Range(Scope::Run(first), Scope::Run(last)));
+    ranges.extend([Scope::Team, Scope::User].map(|scope| attribute_range(by, scope)));
     let listed = list_by_scope(rows, ranges, page, |scope| Some(Key::Halt(scope)), item)?;
     let mut items = Vec::new();
     for (mut scope, halts) in listed.items {
@@ -656,12 +645,13 @@ pub fn sessions<R: Rows>(
     Ok(list.listed())
 }
 
-/// Lists the agents and guards that are still blocked by the tripped circuit breaker of a session
+/// Lists the agents, users and guards that are still blocked by the tripped circuit breaker of a session
 /// that has been deleted. Operators need this list, because the cause is no longer in the session
 /// list.
 pub fn latched<R: Rows>(rows: &R, by: &Principal) -> Result<Vec<ScopeId>, Fault> {
     let mut ranges = accessible_ranges(by);
     ranges.retain(|range| !matches!(range, ScopeRange::Sessions(..)));
+    ranges.push(attribute_range(by, Scope::User));
     let (limit, after) = (LATCHED_MAX, None);
     let item = |scope: &Scope, row| match row {
         Row::ScopeState(state) if state.latch.is_some() => ScopeId::from_scope(scope.clone()),
@@ -692,6 +682,21 @@ fn accessible_ranges(by: &Principal) -> Vec<ScopeRange> {
         )),
     }
     ranges
+}
+
+/// Returns the range of the teams or the users that the caller may access.
+fn attribute_range(by: &Principal, scope: fn(OrganizationId, AttributeValue) -> Scope) -> ScopeRange {
+    let organization = |any: fn() -> OrganizationId| by.organization.clone().unwrap_or_else(any);
+    ScopeRange::Range(
+        scope(
+            organization(OrganizationId::below_all),
+            AttributeValue::below_all(),
+        ),
+        scope(
+            organization(OrganizationId::above_all),
+            AttributeValue::above_all(),
+        ),
+    )
 }
 
 fn organization_ranges(owner: &OrganizationId) -> [ScopeRange; 4] {

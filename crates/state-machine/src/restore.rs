@@ -13,7 +13,7 @@
 //! The cluster gets a new ID. Continuing the old one would roll back the audit chain, which
 //! witnesses treat as an attack, and would make old nodes and tickets valid again.
 //!
-//! Any credential may have been revoked after the backup. Service tokens and the roles of issuers
+//! Any credential may have been revoked after the backup. Service keys and the roles of issuers
 //! end, because they work during the halt. Logins and personal keys end, because an admin cannot
 //! know which of them their users had revoked. Agents' API keys remain, so that a fleet can resume.
 //! They obtain no ALLOW until an admin has reviewed them and released the halt.
@@ -24,7 +24,8 @@ use haltgate_decision::{CredentialId, Digest, HaltMode, RequestId, SessionId, Ti
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult, Position};
 use crate::command::{Batch, Engage, Principal, RegisterKey, Request, SetRevocation};
 use crate::op;
-use crate::row::key::{answer_range, issuer_range, token_index_range};
+use crate::row::credential::AGENT_KEYS;
+use crate::row::key::{answer_range, issuer_range, key_index_range, login_index_range};
 use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::{Chain, Credential, Fault, Hold, Key, Read as _, Rows, Session, SharedGuard, Unsettled};
 use crate::row_overlay::Overlay;
@@ -199,17 +200,15 @@ impl Restore {
                 next if count == WORK_PER_COMMAND_MAX => return Ok(Some(next)),
                 Key::Hold(session, number) => charge_hold(ctx, session, number)?,
                 Key::Session(id) => self.end_session(ctx, &id)?,
-                Key::ConsoleIndex(_, id) => {
-                    let console_session = ctx.require::<Credential>(&id)?;
-                    credential::remove(ctx, console_session)?;
+                Key::LoginIndex(_, id) => {
+                    let login = ctx.require::<Credential>(&id)?;
+                    credential::remove(ctx, login)?;
                 }
-                Key::TokenIndex(_, id) => revoke_token(ctx, &id)?,
+                Key::KeyIndex(_, group, _) if group == AGENT_KEYS => {}
+                Key::KeyIndex(.., id) => revoke_key(ctx, &id)?,
                 Key::Issuer(name) => op::issuer::remove_roles(ctx, &name, REASON)?,
                 Key::IssuerProposal(name) => op::issuer::remove_proposal(ctx, &name)?,
-                Key::User(member) => {
-                    user::end_credentials(ctx, &member, Credential::is_personal_key)?;
-                    user::suspend(ctx, &member)?;
-                }
+                Key::User(member) => user::suspend(ctx, &member)?,
                 // The answer may have been revoked after the backup was taken.
                 Key::Answer(id) => answers::cancel(ctx, &id, REASON)?,
                 // Seals (audit signatures) and notification cursors refer to the old audit chain.
@@ -230,12 +229,14 @@ impl Restore {
     }
 }
 
-/// Revokes a service token, because it may have been revoked after the backup was taken.
-fn revoke_token(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
-    let token = ctx.require::<Credential>(id)?;
-    let entry = revocation::revoke_token(ctx, token, REASON)?;
-    ctx.record(entry);
-    Ok(())
+/// Revokes a key, because it may have been revoked after the backup was taken.
+fn revoke_key(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
+    let key = ctx.require::<Credential>(id)?;
+    ctx.record(Entry {
+        reason: REASON.to_owned(),
+        ..revocation::key_revoked_entry(&key, ctx.entry(Kind::CredentialRevoked))
+    });
+    revocation::revoke_key(ctx, key)
 }
 
 /// Charges an open hold, even if its guard would release it. The call may have run, and its report
@@ -253,12 +254,11 @@ fn charge_hold(ctx: &mut ApplyContext<'_>, session: SessionId, number: u64) -> R
 /// settle them according to its guard.
 fn swept_ranges() -> [(Key, Key); 10] {
     let (first, last) = (SessionId::below_all, SessionId::above_all);
-    let console_key = |name| Key::ConsoleIndex(name, CredentialId::below_all());
     [
         (Key::Hold(first(), 0), Key::Hold(last(), 0)),
         (Key::Session(first()), Key::Session(last())),
-        (console_key(String::new()), console_key(char::MAX.to_string())),
-        token_index_range(None),
+        login_index_range(None),
+        key_index_range(None, None),
         answer_range(None, ""),
         issuer_range(Key::Issuer),
         issuer_range(Key::IssuerProposal),

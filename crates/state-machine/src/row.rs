@@ -30,6 +30,7 @@ pub mod idempotency;
 pub mod issuer;
 pub mod key;
 pub mod level;
+pub mod login;
 pub mod nonces;
 pub mod outcome;
 pub mod pending_action;
@@ -66,11 +67,7 @@ pub use channel::StoredChannel;
 pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm, Retention};
 use conversation::{Conversation, ConversationIndex};
-pub use credential::{
-    CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CONSOLE_SESSIONS_MAX,
-    CONSOLE_TOUCH_INTERVAL, CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, CREDENTIALS_MAX, ConsoleSession,
-    Credential, RevokedCredential, TOKENS_MAX, TokenAccess,
-};
+pub use credential::{CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, Credential, RevokedCredential};
 pub use detector::{CheckInRequirement, DetectorId};
 pub use erasure::Erasure;
 pub use guard::{BudgetScope, Guard, LatchScope, PauseScope, RecordArguments, TripPolicy, Unsettled, Window};
@@ -84,6 +81,7 @@ use haltgate_decision::{
 pub use idempotency::{IdempotencyRecord, REQUEST_RETENTION, StoredReply};
 pub use issuer::{Issuer, IssuerProposal, IssuerRef, IssuerState};
 pub use key::{Key, Requester, Timer};
+use login::LoginRequest;
 pub use nonces::Nonces;
 use outcome::TrackedCalls;
 pub use pending_action::{Actor, PendingAction};
@@ -145,7 +143,7 @@ haltgate_decision::stored! {
         16 Run(Box<Run>),
         /// The calls of an agent whose outcome is not known.
         150 TrackedCalls(TrackedCalls),
-        /// An API key, console link or console session.
+        /// An API key or a login.
         17 Credential(Credential),
         /// The delivery progress of a notification channel.
         18 ChannelCursor(ChannelCursor),
@@ -195,6 +193,8 @@ haltgate_decision::stored! {
         233 User(Box<User>),
         /// The user that a subject is pinned to.
         234 Subject(Subject),
+        /// A request to sign in or to confirm an action.
+        236 LoginRequest(Box<LoginRequest>),
     }
 }
 
@@ -382,6 +382,7 @@ tables! {
     IssuerProposal(boxed) by Keyword: |name| Key::IssuerProposal(name.clone());
     User(boxed) by String: |member| Key::User(member.clone());
     Subject() by String: |id| Key::Subject(id.clone());
+    LoginRequest(boxed) by String: |code| Key::LoginRequest(code.clone());
 }
 
 /// Typed accessors for [`Rows`]. Each returns `None` if the row does not exist, and a [`Fault`] if
@@ -481,11 +482,11 @@ pub trait Read: Rows {
         self.get(&(session.clone(), number))
     }
 
-    /// Reads the user and the issuer of the login or console credential that a caller presented.
+    /// Reads the user and the issuer of the login that a caller presented.
     fn sign_in_of(&self, by: &Principal) -> Result<Option<Box<UserCredential>>, Fault> {
         let Some(id) = &by.credential else { return Ok(None) };
-        let origin = self.get::<Credential>(id)?.and_then(|found| found.user);
-        Ok(origin.filter(|origin| !origin.is_personal_key))
+        let login = self.get::<Credential>(id)?.filter(|found| !found.is_api_key());
+        Ok(login.and_then(|login| login.user))
     }
 
     /// Reads an approval.

@@ -57,6 +57,8 @@ haltgate_decision::stored! {
         2 Session(SessionId),
         /// A named guard.
         3 Guard(OrganizationId, GuardId),
+        /// A user, who has only a latch.
+        4 User(OrganizationId, AttributeValue),
     }
 
     /// The scope under which a guard is stored. Its text form is `ceiling`, `default`, `org/acme`,
@@ -165,14 +167,15 @@ impl RunId {
 }
 
 impl ScopeId {
-    /// Returns the ID of a scope. The global scope, runs, teams and users have none.
+    /// Returns the ID of a scope. The global scope, runs and teams have none.
     pub fn from_scope(scope: Scope) -> Option<Self> {
         match scope {
-            Scope::Global | Scope::Run(_) | Scope::Team(..) | Scope::User(..) => None,
+            Scope::Global | Scope::Run(_) | Scope::Team(..) => None,
             Scope::Organization(organization) => Some(Self::Organization(organization)),
             Scope::Agent(organization, agent) => Some(Self::Agent(organization, agent)),
             Scope::Session(id) => Some(Self::Session(id)),
             Scope::Guard(organization, guard) => Some(Self::Guard(organization, guard)),
+            Scope::User(organization, user) => Some(Self::User(organization, user)),
         }
     }
 
@@ -182,6 +185,7 @@ impl ScopeId {
         match self {
             Self::Organization(organization)
             | Self::Agent(organization, _)
+            | Self::User(organization, _)
             | Self::Guard(organization, _) => Some(organization),
             Self::Session(_) => None,
         }
@@ -194,6 +198,7 @@ impl From<ScopeId> for Scope {
             ScopeId::Organization(organization) => Self::Organization(organization),
             ScopeId::Agent(organization, agent) => Self::Agent(organization, agent),
             ScopeId::Session(id) => Self::Session(id),
+            ScopeId::User(organization, user) => Self::User(organization, user),
             ScopeId::Guard(organization, guard) => Self::Guard(organization, guard),
         }
     }

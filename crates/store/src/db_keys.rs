@@ -43,8 +43,8 @@ pub(crate) mod table {
     pub const REVOKED: u8 = 18;
     pub const RUN: u8 = 19;
     pub const CREDENTIAL: u8 = 20;
-    pub const CREDENTIAL_INDEX: u8 = 21;
-    pub const CONSOLE_INDEX: u8 = 22;
+    pub const KEY_INDEX: u8 = 21;
+    pub const LOGIN_INDEX: u8 = 22;
     pub const CHANNEL: u8 = 23;
     pub const CURRENT_USAGE: u8 = 40;
     pub const USAGE: u8 = 41;
@@ -54,7 +54,6 @@ pub(crate) mod table {
     pub const AUDIT_USAGE: u8 = 100;
     pub const REVOKED_CREDENTIAL: u8 = 101;
     pub const PENDING_ACTION_INDEX: u8 = 102;
-    pub const TOKEN_INDEX: u8 = 110;
     pub const ERASURE: u8 = 120;
     pub const TRACKED_CALLS: u8 = 150;
     pub const CHECK_IN: u8 = 160;
@@ -81,8 +80,7 @@ pub(crate) mod table {
     pub const USER: u8 = 233;
     pub const SUBJECT: u8 = 234;
     pub const USER_INDEX: u8 = 235;
-    pub const USER_CREDENTIAL_INDEX: u8 = 236;
-    pub const PERSONAL_KEY_INDEX: u8 = 237;
+    pub const LOGIN_REQUEST: u8 = 236;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -208,11 +206,12 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
             .text(user)
             .pending_action(action),
         Key::Credential(id) => writer.byte(table::CREDENTIAL).text(id.as_str()),
-        Key::CredentialIndex(organization, id) => writer
-            .byte(table::CREDENTIAL_INDEX)
-            .text(organization.as_str())
+        Key::KeyIndex(organization, group, id) => writer
+            .byte(table::KEY_INDEX)
+            .text(organization)
+            .text(group)
             .text(id.as_str()),
-        Key::ConsoleIndex(name, id) => writer.byte(table::CONSOLE_INDEX).text(name).text(id.as_str()),
+        Key::LoginIndex(name, id) => writer.byte(table::LOGIN_INDEX).text(name).text(id.as_str()),
         Key::StoredChannel(id) => writer.byte(table::STORED_CHANNEL).text(id),
         Key::Channel(name) => writer.byte(table::CHANNEL).text(name),
         Key::CheckIn((organization, name)) => writer
@@ -237,21 +236,10 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
         Key::User(member) => writer.byte(table::USER).text(member),
         Key::Subject(id) => writer.byte(table::SUBJECT).text(id),
         Key::UserIndex(identity, member) => writer.byte(table::USER_INDEX).text(identity).text(member),
-        Key::UserCredentialIndex(member, id) => writer
-            .byte(table::USER_CREDENTIAL_INDEX)
-            .text(member)
-            .text(id.as_str()),
-        Key::PersonalKeyIndex(organization, id) => writer
-            .byte(table::PERSONAL_KEY_INDEX)
-            .text(organization.as_str())
-            .text(id.as_str()),
+        Key::LoginRequest(code) => writer.byte(table::LOGIN_REQUEST).text(code),
         Key::PriceFile => writer.byte(table::PRICE_FILE),
         Key::AuditUsage(organization) => writer.byte(table::AUDIT_USAGE).text(organization.as_str()),
         Key::RevokedCredential(id) => writer.byte(table::REVOKED_CREDENTIAL).text(id.as_str()),
-        Key::TokenIndex(organization, id) => writer
-            .byte(table::TOKEN_INDEX)
-            .text(organization)
-            .text(id.as_str()),
         Key::Erasure(scope) => writer.byte(table::ERASURE).text(scope),
         Key::ShadowGuard(guard) => writer.byte(table::SHADOW_GUARD).guard_scope(guard),
         Key::GuardDependent(guard, rank, dependent) => writer
@@ -314,8 +302,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::PENDING_ACTION => Key::PendingAction(reader.pending_action()?),
         table::PENDING_ACTION_INDEX => Key::PendingActionIndex(reader.text()?, reader.pending_action()?),
         table::CREDENTIAL => Key::Credential(reader.credential()?),
-        table::CREDENTIAL_INDEX => Key::CredentialIndex(reader.organization()?, reader.credential()?),
-        table::CONSOLE_INDEX => Key::ConsoleIndex(reader.text()?, reader.credential()?),
+        table::KEY_INDEX => Key::KeyIndex(reader.text()?, reader.text()?, reader.credential()?),
+        table::LOGIN_INDEX => Key::LoginIndex(reader.text()?, reader.credential()?),
         table::STORED_CHANNEL => Key::StoredChannel(reader.text()?),
         table::CHANNEL => Key::Channel(reader.text()?),
         table::CHECK_IN => Key::CheckIn((reader.organization()?, reader.agent()?)),
@@ -333,13 +321,11 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::USER => Key::User(reader.text()?),
         table::SUBJECT => Key::Subject(reader.text()?),
         table::USER_INDEX => Key::UserIndex(reader.text()?, reader.text()?),
-        table::USER_CREDENTIAL_INDEX => Key::UserCredentialIndex(reader.text()?, reader.credential()?),
-        table::PERSONAL_KEY_INDEX => Key::PersonalKeyIndex(reader.organization()?, reader.credential()?),
+        table::LOGIN_REQUEST => Key::LoginRequest(reader.text()?),
         table::ANSWER => Key::Answer((reader.organization()?, reader.text()?)),
         table::PRICE_FILE => Key::PriceFile,
         table::AUDIT_USAGE => Key::AuditUsage(reader.organization()?),
         table::REVOKED_CREDENTIAL => Key::RevokedCredential(reader.credential()?),
-        table::TOKEN_INDEX => Key::TokenIndex(reader.text()?, reader.credential()?),
         table::ERASURE => Key::Erasure(reader.text()?),
         table::SHADOW_GUARD => Key::ShadowGuard(reader.guard_scope()?),
         table::GUARD_DEPENDENT => Key::GuardDependent(
@@ -435,7 +421,6 @@ impl Writer {
             PendingAction::Release(scope, owner) => self.byte(1).scope(scope).owner(*owner),
             PendingAction::Reinstatement(key) => self.byte(2).text(key),
             PendingAction::ConsoleSession(id) => self.byte(3).text(id.as_str()),
-            PendingAction::Token(id) => self.byte(4).text(id.as_str()),
             PendingAction::Issuer(name) => self.byte(6).text(name.as_str()),
             PendingAction::Answer((organization, id)) => self.byte(5).text(organization.as_str()).text(id),
         }
@@ -447,6 +432,7 @@ impl Writer {
             ScopeId::Agent(id, agent) => self.byte(1).text(id.as_str()).text(agent.as_str()),
             ScopeId::Session(id) => self.byte(2).text(id.as_str()),
             ScopeId::Guard(id, guard) => self.byte(3).text(id.as_str()).text(guard.as_str()),
+            ScopeId::User(id, user) => self.byte(4).text(id.as_str()).text(user.as_str()),
         }
     }
 
@@ -527,6 +513,7 @@ impl Writer {
                 .number(start.nanos()),
             Timer::CallRemoval(id, number) => self.byte(171).text(id.as_str()).number(*number),
             Timer::AnswerExpiry((organization, id)) => self.byte(220).text(organization.as_str()).text(id),
+            Timer::LoginRequestExpiry(code) => self.byte(236).text(code),
             Timer::Revocation(key) => self.byte(170).text(key),
             Timer::CheckInDeadline((organization, name)) => {
                 self.byte(160).text(organization.as_str()).text(name.as_str())
@@ -673,7 +660,6 @@ impl Reader<'_> {
             1 => Ok(PendingAction::Release(self.scope()?, self.owner()?)),
             2 => Ok(PendingAction::Reinstatement(self.text()?)),
             3 => Ok(PendingAction::ConsoleSession(self.credential()?)),
-            4 => Ok(PendingAction::Token(self.credential()?)),
             5 => Ok(PendingAction::Answer((self.organization()?, self.text()?))),
             6 => Ok(PendingAction::Issuer(self.keyword()?)),
             _ => Err(KeyError::Malformed),
@@ -686,6 +672,10 @@ impl Reader<'_> {
             1 => Ok(ScopeId::Agent(self.organization()?, self.agent()?)),
             2 => Ok(ScopeId::Session(self.session()?)),
             3 => Ok(ScopeId::Guard(self.organization()?, self.guard()?)),
+            4 => Ok(ScopeId::User(
+                self.organization()?,
+                AttributeValue::parse(&self.text()?)?,
+            )),
             _ => Err(KeyError::Malformed),
         }
     }
@@ -776,6 +766,7 @@ impl Reader<'_> {
             160 => Ok(Timer::CheckInDeadline((self.organization()?, self.agent()?))),
             170 => Ok(Timer::Revocation(self.text()?)),
             171 => Ok(Timer::CallRemoval(self.session()?, self.number()?)),
+            236 => Ok(Timer::LoginRequestExpiry(self.text()?)),
             220 => Ok(Timer::AnswerExpiry((self.organization()?, self.text()?))),
             _ => Err(KeyError::Malformed),
         }

@@ -91,16 +91,12 @@ impl Diagnostic for RequestError {
             code if is_outage(code) => match error_detail(status) {
                 Some(_) => "try again, or run `haltgate status` to check the cluster",
                 None => {
-                    "check that the nodes are running, that --endpoints and --ca are correct, and that \
-                     your certificate has not expired or been revoked"
+                    "check that the nodes and any reverse proxy are running; with a certificate, also check \
+                     --endpoints and --ca, and that it has not expired or been revoked"
                 }
             },
             Code::Unimplemented => "upgrade the node to the same version as this binary",
-            // The error of a saved login includes its own advice.
-            Code::Unauthenticated if error_detail(status).is_none() => return None,
-            Code::PermissionDenied | Code::Unauthenticated => {
-                "run `haltgate whoami` to see your identity and roles"
-            }
+            Code::PermissionDenied => "run `haltgate whoami` to see your identity and roles",
             _ => return None,
         };
         Some(hint.to_owned())

@@ -12,12 +12,9 @@ use super::{RemoteArgs, parse_duration, parse_pair};
 
 #[derive(Debug, Subcommand)]
 pub enum Access {
-    /// Issue, list and revoke API keys for agents.
+    /// Issue, list and revoke API keys for agents, users and services.
     #[command(subcommand, after_help = examples!["haltgate access api-key issue org/acme/agent/bot-1"])]
     ApiKey(ApiKey),
-    /// Issue, list and revoke service tokens for the HTTP admin API.
-    #[command(subcommand, after_help = examples!["haltgate access token issue pager --halts-only"])]
-    Token(Token),
     /// Trust identity providers, so that workloads and people can sign in.
     #[command(subcommand, after_help = examples!["haltgate access issuer set company company.toml"])]
     Issuer(IssuerCommand),
@@ -83,10 +80,13 @@ pub enum IssuerCommand {
 pub enum ApiKey {
     /// Create an API key and print it.
     ///
-    /// API keys authenticate agents that have no client certificate. The key is shown only once.
+    /// The key is shown only once. A key with a role is a service key, with which another system
+    /// calls the HTTP admin API. It has at most your permissions and counts as you under two-person
+    /// rules, but it belongs to its organization or the cluster.
     #[command(after_help = examples![
         "haltgate access api-key issue org/acme/agent/bot-1 --ttl 90d",
         "haltgate access api-key issue org/acme/sidecar/gateway --agents 'bot-*'",
+        "haltgate access api-key issue cluster/operator/pager --halts-only --ttl 365d",
     ])]
     Issue(IssueApiKey),
     /// Revoke an API key.
@@ -114,9 +114,11 @@ pub enum ApiKey {
 pub struct IssueApiKey {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Identity that the key authenticates: `org/ORG/agent/AGENT` or `org/ORG/sidecar/NAME`.
-    /// Omit it to issue a personal key, which needs `haltgate login`.
-    #[arg(required_unless_present = "login")]
+    /// Identity that the key authenticates: `org/ORG/agent/AGENT`, `org/ORG/sidecar/NAME`, or for a
+    /// service `org/ORG/ROLE/NAME` or `cluster/ROLE/NAME`. Omit it to issue a personal key, which
+    /// needs `haltgate login`.
+    // An empty shell variable must not result in a personal key.
+    #[arg(required_unless_present = "login", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub identity: Option<String>,
     /// Comma-separated agents that a sidecar may act as. A trailing `*` matches any suffix.
     #[arg(long, value_delimiter = ',', requires = "identity")]
@@ -140,62 +142,9 @@ pub struct IssueApiKey {
     /// gateway that cannot tell runs apart.
     #[arg(long, requires = "identity")]
     pub shared_sessions: bool,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Token {
-    /// Create a service token and print it.
-    ///
-    /// Another system can call the HTTP admin API with the token. It has at most your permissions,
-    /// counts as you under the two-person rule, and is revoked if your identity or your current
-    /// certificate is revoked. The token is shown only once.
-    #[command(after_help = examples![
-        "haltgate access token issue billing --allow-api-keys",
-        "haltgate access token issue pager --halts-only --ttl 365d",
-        "haltgate access token issue reports --role auditor --org acme",
-    ])]
-    Issue(IssueToken),
-    /// Revoke a service token.
-    ///
-    /// You must be the token's issuer or an admin. API keys that the token issued remain valid.
-    #[command(after_help = examples!["haltgate access token revoke TOKEN_ID --reason leaked"])]
-    Revoke {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// Token ID, as shown by `haltgate access token list`. It is also the part of the token
-        /// between `hg_svc_` and the next `_`.
-        id: String,
-        /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT")]
-        reason: String,
-    },
-    /// List the valid service tokens, without their secrets.
-    #[command(after_help = examples!["haltgate access token list"])]
-    List(RemoteArgs),
-}
-
-#[derive(Debug, Args)]
-pub struct IssueToken {
-    #[command(flatten)]
-    pub remote: RemoteArgs,
-    /// Name of the system that will use the token, for the audit log.
-    pub name: String,
-    /// Role of the token.
-    #[arg(long, default_value = "operator", value_parser = ["operator", "admin", "approver", "auditor", "detector"])]
-    pub role: String,
-    /// Limit the token to this organization. The default is your own, if you have one.
-    // An empty shell variable must not result in a token for all organizations.
-    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub org: Option<String>,
-    /// Lifetime of the token, from one hour to 400 days.
-    #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = parse_duration)]
-    pub ttl: Duration,
-    /// Let the token only engage the kill switch.
-    #[arg(long)]
+    /// Let a service key only engage the kill switch.
+    #[arg(long, requires = "identity")]
     pub halts_only: bool,
-    /// Let the token issue API keys for agents. The keys can outlive the token.
-    #[arg(long, conflicts_with = "halts_only")]
-    pub allow_api_keys: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -313,7 +262,7 @@ pub struct Console {
 
 #[derive(Debug, Subcommand)]
 pub enum ConsoleCommand {
-    /// Sign a user out of the console in all browsers.
+    /// Sign a user out of the console and the CLI on all devices.
     #[command(after_help = examples![
         "haltgate console revoke",
         "haltgate console revoke org/acme/approver/ada --reason 'lost laptop'",

@@ -14,12 +14,6 @@ pub struct Login {
     /// to this cluster, or else those of the system.
     #[arg(long, env = "HALTGATE_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// Sign in with a browser on another device. Use this over SSH or in a container.
-    #[arg(long)]
-    pub device: bool,
-    /// Issuer to sign in through, if the cluster has several.
-    #[arg(long, value_name = "NAME")]
-    pub issuer: Option<String>,
 }
 
 /// Parses the hidden option `--login`, which a login's context adds to the command line.

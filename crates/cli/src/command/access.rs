@@ -5,7 +5,6 @@ pub mod console;
 mod identity;
 pub mod issuer;
 mod pki;
-mod token;
 
 use haltgate_terminal::CliError;
 
@@ -14,7 +13,6 @@ use crate::args::{Access, Output};
 pub async fn run(command: Access, output: Output) -> Result<(), CliError> {
     match command {
         Access::ApiKey(command) => api_key::run(command, output).await,
-        Access::Token(command) => token::run(command, output).await,
         Access::Issuer(command) => issuer::run(command, output).await,
         Access::Identity(command) => identity::run(command, output).await,
         Access::Pki(command) => pki::run(command, output),

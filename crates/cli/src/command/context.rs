@@ -366,7 +366,7 @@ fn list(contexts: &Contexts, output: Output) {
         })
     }));
     rows.extend(SavedLogin::urls().iter().map(|url| {
-        let user = SavedLogin::load(url).map_or_else(|_| "unreadable login".to_owned(), |login| login.user);
+        let user = SavedLogin::load(url).map_or_else(|_| "unreadable login".to_owned(), |login| login.profile.user);
         json!({ "context": url, "selected": selected.as_ref() == Some(url), "identity": user, "endpoints": [url] })
     }));
     if LocalNode::exists() || selected.as_deref() == Some(LOCAL) {

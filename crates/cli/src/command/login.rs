@@ -1,7 +1,7 @@
 //! `haltgate login`, `haltgate logout` and `haltgate whoami`.
 
 use haltgate_connection::local_node::LocalNode;
-use haltgate_connection::saved_login::{Flow, SavedLogin, normalize_url};
+use haltgate_connection::saved_login::{SavedLogin, normalize_url};
 use haltgate_decision::NanoUsd;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_terminal::CliError;
@@ -19,18 +19,14 @@ pub async fn login(args: Login, output: Output) -> Result<(), CliError> {
     let url = cluster_url(args.url)?.ok_or_else(|| {
         CliError::usage("the cluster's URL is missing").with_hint("run `haltgate login https://HOST`")
     })?;
-    let flow = if args.device { Flow::Device } else { Flow::Browser };
-    let login = Box::pin(SavedLogin::sign_in(
-        &url,
-        args.ca.as_deref(),
-        args.issuer.as_deref(),
-        flow,
-    ))
-    .await?;
+    let login = Box::pin(SavedLogin::sign_in(&url, args.ca.as_deref())).await?;
     let value = json!({
-        "url": url, "user": login.user, "organization": login.organization, "identities": login.identities,
+        "url": url, "user": login.profile.user, "organization": login.profile.organization, "identities": login.profile.identities,
     });
-    output.summary(value, one_line(&format!("signed in to {url} as {}", login.user)));
+    output.summary(
+        value,
+        one_line(&format!("signed in to {url} as {}", login.profile.user)),
+    );
     if LocalNode::exists() && context::selected().as_ref() != Some(&url) {
         output::note(
             "existing hooks stay on the local node, which commands now reach only with `--context local`",

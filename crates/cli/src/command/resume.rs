@@ -108,11 +108,11 @@ async fn resume_session(
     Ok(())
 }
 
-/// Resets the circuit breaker that blocks all sessions of an agent or a guard.
+/// Resets the circuit breaker that blocks all sessions of an agent, a user or a guard.
 async fn reset_latch(remote: &Remote, scope: &Scope, reason: String, output: Output) -> Result<(), CliError> {
-    if !matches!(scope, Scope::Agent(..) | Scope::Guard(..)) {
+    if !matches!(scope, Scope::Agent(..) | Scope::User(..) | Scope::Guard(..)) {
         return Err(CliError::usage(format!("{scope} cannot be resumed"))
-            .with_hint("name a run, a session, an agent or a guard"));
+            .with_hint("name a run, a session, an agent, a user or a guard"));
     }
     let request = admin::SessionsResetCircuitRequest {
         request_id: request_id(),
@@ -169,7 +169,7 @@ async fn warn_about_runs(remote: &Remote, scope: &Scope) {
     }
 }
 
-/// Returns the session's agent and guards that are still latched, as determined by dry-run calls.
+/// Returns the session's user or agent, and its guards, that are still latched.
 async fn latched_scopes(remote: &Remote, state: &SessionState) -> Vec<String> {
     let organization = format!("org/{}", state.organization_id);
     let agent = format!("{organization}/agent/{}", state.agent_id);
@@ -179,8 +179,21 @@ async fn latched_scopes(remote: &Remote, state: &SessionState) -> Vec<String> {
         ..Default::default()
     };
     let mut scopes = Vec::new();
-    // A new session of a latched agent starts with its circuit open.
-    if let Ok(dry_run) = remote.call(check(Subject::Agent(agent.clone()))).await
+    // A new session of a latched user or agent starts with its circuit open.
+    if !state.user.is_empty() {
+        let user = format!("{organization}/user/{}", state.user);
+        let blocks = remote
+            .call(admin::SessionsListBlockedRequest {})
+            .await
+            .unwrap_or_default()
+            .blocks;
+        scopes.extend(
+            blocks
+                .iter()
+                .any(|block| block.scope == user && block.kind() == admin::BlockKind::Trip)
+                .then_some(user),
+        );
+    } else if let Ok(dry_run) = remote.call(check(Subject::Agent(agent.clone()))).await
         && dry_run.all_reasons.iter().any(|reason| reason == "circuit_open")
     {
         scopes.push(agent);

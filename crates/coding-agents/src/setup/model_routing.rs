@@ -135,7 +135,7 @@ impl RoutingPlan {
 
 /// Returns the proxy that a login names. If the agent needs a private CA, it reads `ca_file`.
 pub fn central_proxy(login: &SavedLogin, hook: &HookCommand, ca_file: &str) -> Option<CentralProxy> {
-    let url = login.proxy_url.as_deref()?.trim_end_matches('/');
+    let url = login.profile.proxy_url.as_deref()?.trim_end_matches('/');
     let key_command = HookCommand {
         options: vec!["--print-key".to_owned(), "--login".to_owned(), login.url.clone()],
         ..hook.clone()

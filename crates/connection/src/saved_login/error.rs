@@ -18,10 +18,7 @@ pub enum LoginError {
     /// The file of the login for this URL is invalid.
     #[error("your saved login is damaged; run `haltgate login {0}`")]
     Damaged(String),
-    /// The login for this URL cannot be refreshed, for this reason.
-    #[error("your login has ended ({1}); run `haltgate login {0}`")]
-    Ended(String, String),
-    /// The options do not fit the cluster's issuers.
+    /// The CA file or the settings for an HTTP proxy are invalid.
     #[error("{0}")]
     Options(String),
     /// The issuer or the cluster refused the sign-in.
@@ -39,9 +36,6 @@ pub enum LoginError {
     /// The user has no state directory.
     #[error("cannot find a directory for logins; set HOME or XDG_STATE_HOME")]
     NoStateDir,
-    /// The operating system refused a thread or a port.
-    #[error("cannot sign in: {0}")]
-    System(std::io::Error),
     /// A file cannot be read or written.
     #[error(transparent)]
     File(#[from] FileError),
@@ -59,11 +53,7 @@ impl Diagnostic for LoginError {
             Self::InvalidUrl(_) | Self::Options(_) | Self::NoStateDir | Self::File(_) | Self::Open(_) => {
                 ExitStatus::Usage
             }
-            Self::NotSignedIn(_)
-            | Self::Damaged(_)
-            | Self::Ended(..)
-            | Self::Refused(_)
-            | Self::System(_) => ExitStatus::Failure,
+            Self::NotSignedIn(_) | Self::Damaged(_) | Self::Refused(_) => ExitStatus::Failure,
             Self::Unavailable(_) | Self::Unreachable(..) | Self::Blocked(_) => ExitStatus::Unavailable,
             Self::Request(error) => error.exit_status(),
         }

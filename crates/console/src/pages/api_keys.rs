@@ -1,4 +1,4 @@
-//! Lists, issues and revokes API keys, which authenticate agents that have no client certificate.
+//! Lists, issues and revokes API keys. A member sees only their personal keys.
 
 use axum::response::Response;
 use haltgate_protocol::proto::haltgate::admin::v1 as admin;
@@ -16,6 +16,7 @@ use crate::view::widgets::{
     card, collapsible, empty_state, heading, hidden, next_page_link, required_field, select, text_field,
 };
 
+pub const PATH: &str = "/console/keys";
 /// The number of keys that are loaded, filtered and sorted together.
 const PAGE_SIZE: u32 = 1_000;
 const SECONDS_PER_DAY: u32 = 86_400;
@@ -42,12 +43,15 @@ async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Result<Markup, RpcError>
             .split_once('=')
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
     });
+    let days = fields.text("days").parse::<u32>();
+    let days = days.map_err(|_| ValidationError::new("days", "must be a number"))?;
     let request = admin::CredentialsIssueRequest {
         request_id: fields.request_id(),
         identity: fields.text("identity"),
         agents: agents.map(str::to_owned).collect(),
-        ttl_seconds: ttl_seconds(fields)?,
-        shared_sessions: fields.text("shared_sessions") == "yes",
+        ttl_seconds: days.saturating_mul(SECONDS_PER_DAY),
+        shared_sessions: fields.text("scope") == "shared_sessions",
+        halts_only: fields.text("scope") == "halts_only",
         label: fields.text("label"),
         team: fields.text("team"),
         user: fields.text("user"),
@@ -55,18 +59,8 @@ async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Result<Markup, RpcError>
             .collect::<Option<_>>()
             .ok_or_else(|| ValidationError::new("tags", "must have the form NAME=VALUE, NAME=VALUE"))?,
     };
-    Ok(new_key(&ctx.call(request).await?.key))
-}
-
-/// Returns the lifetime of a new key from the form's `days` field.
-pub fn ttl_seconds(fields: &CsrfForm) -> Result<u32, ValidationError> {
-    let days = fields.text("days").parse::<u32>();
-    let days = days.map_err(|_| ValidationError::new("days", "must be a number"))?;
-    Ok(days.saturating_mul(SECONDS_PER_DAY))
-}
-
-pub fn new_key(key: &str) -> Markup {
-    html! { "Copy this key now. It will not be shown again: " code { (key) } }
+    let key = ctx.call(request).await?.key;
+    Ok(html! { "Copy this key now. It will not be shown again: " code { (key) } })
 }
 
 async fn revoke(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static str, RpcError> {
@@ -81,7 +75,7 @@ async fn revoke(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static str, Rp
 
 async fn page(ctx: &PageContext, query: &QueryParams, notice: Option<Notice>) -> Response {
     let [filter, page_token] = ["filter", "after"].map(|name| query_param(query, name));
-    let page = url("/console/keys").query("filter", &filter);
+    let page = url(PATH).query("filter", &filter);
     let sort = Sort::new(
         query_param(query, "sort"),
         page.clone().query("after", &page_token),
@@ -89,6 +83,7 @@ async fn page(ctx: &PageContext, query: &QueryParams, notice: Option<Notice>) ->
     let request = admin::CredentialsListRequest {
         page_size: PAGE_SIZE,
         page_token,
+        ..Default::default()
     };
     let body = ctx.call(request).await.map(|response| {
         let columns = [
@@ -105,14 +100,14 @@ async fn page(ctx: &PageContext, query: &QueryParams, notice: Option<Notice>) ->
         let rows = response.credentials.iter().filter(matches).map(|key| row(ctx, key));
         let empty = empty_state("No API keys found", "Agents that have a client certificate need no key.");
         html! {
-            (heading("API keys", "A key authenticates an agent, a hook or a gateway over HTTP.", Markup::default()))
-            form.filters action="/console/keys" {
+            (heading("API keys", "A key authenticates an agent, a gateway or another system over HTTP.", Markup::default()))
+            form.filters action=(PATH) {
                 (text_field("Find a key", "filter", &filter, "Part of a label, an ID or a name"))
                 button { "Filter" }
             }
             div.card { (sort.table(columns, rows, empty)) }
             (next_page_link(page, &response.next_page_token))
-            @if ctx.can_call(Rpc::CredentialsIssue) { (card("Issue a key", Markup::default(), issue_form(ctx))) }
+            @if ctx.can_call(Rpc::HaltsEngage) || ctx.can_call(Rpc::AccountGet) { (card("Issue a key", Markup::default(), issue_form(ctx))) }
         }
     });
     ctx.page("API keys", Refresh::Never, notice, body)
@@ -121,19 +116,20 @@ async fn page(ctx: &PageContext, query: &QueryParams, notice: Option<Notice>) ->
 fn row(ctx: &PageContext, key: &admin::Credential) -> [Cell; 6] {
     let revoke_fields = html! {
         (hidden("key", &key.key_id))
-        (required_field("Reason", "reason", "", "For the audit log"))
+        (text_field("Reason", "reason", "", "For the audit log"))
         button.danger { "Revoke this key" }
     };
     let holder = html! {
         (identity(&key.identity))
         @if !key.agents.is_empty() { span.note { "For the agents " (key.agents.join(", ")) } }
         @if key.shared_sessions { span.note { "May open shared sessions" } }
+        @if key.halts_only { span.note { "Can only engage halts" } }
         @if !key.team.is_empty() { " " span.note { "Team " (key.team) } }
         @for note in [&key.user, &tags(&key.tags)] { @if !note.is_empty() { " " span.note { (note) } } }
     };
     let last_used = html! { (relative_time(key.last_used_at_ns)) @if key.last_used_at_ns == 0 { span.quiet { "never" } } };
     let actions = html! {
-        @if ctx.can_call(Rpc::CredentialsRevoke) { (collapsible("Revoke…", ctx.form(&url("/console/keys"), revoke_fields))) }
+        @if ctx.can_call(Rpc::HaltsEngage) || key.issued_by.contains("/member/") && ctx.can_call(Rpc::AccountGet) { (collapsible("Revoke…", ctx.form(&url(PATH), revoke_fields))) }
     };
     [
         Cell::text(
@@ -152,27 +148,36 @@ fn row(ctx: &PageContext, key: &admin::Credential) -> [Cell; 6] {
 }
 
 fn issue_form(ctx: &PageContext) -> Markup {
-    let sharing = [("no", "Not permitted"), ("yes", "Permitted, for a gateway")];
+    let is_operator = ctx.can_call(Rpc::HaltsEngage);
+    let scopes = [
+        ("", "Standard"),
+        ("shared_sessions", "Also shared sessions"),
+        ("halts_only", "Only halts"),
+    ];
     let content = html! {
         div.fields {
-            (required_field("Identity", "identity", "", "org/acme/agent/bot-1"))
-            (text_field("Agents (for a sidecar key)", "agents", "", "bot-1, bot-2"))
+            (text_field("Label", "label", "", "My notebook"))
             (required_field("Validity in days", "days", "30", ""))
-            (select("Shared sessions", "shared_sessions", &sharing, "no"))
-            (text_field("Label", "label", "", "Ada's laptop"))
-            (text_field("Team", "team", "", "data"))
-            (text_field("User", "user", "", "ada@example.com"))
-            (text_field("Tags", "tags", "", "cost_center=4100"))
+            @if is_operator {
+                (text_field("Identity", "identity", "", "org/acme/agent/bot-1"))
+                (select("Scope", "scope", &scopes, ""))
+                (text_field("Agents (for a sidecar key)", "agents", "", "bot-1, bot-2"))
+                (text_field("Team", "team", "", "data"))
+                (text_field("User", "user", "", "ada@example.com"))
+                (text_field("Tags", "tags", "", "cost_center=4100"))
+            }
         }
-        p.quiet {
-            "A sidecar is a proxy or a gateway that acts for several agents. To issue a sidecar key, enter an "
-            "identity such as " code { "org/acme/sidecar/gateway" } " and list the agents that it may act as."
+        @if is_operator {
+            p.quiet {
+                "The identity is an agent, a gateway such as " code { "org/acme/sidecar/gateway" } " with the agents that it "
+                "may act as, or a service with a role, such as " code { "org/acme/operator/pager" } ". Shared sessions are "
+                "exempt from loop detection, so permit them only for a gateway that cannot tell runs apart."
+            }
         }
-        p.quiet {
-            "A shared session contains the calls of many runs, so it is exempt from repeat and loop detection. "
-            "Permit shared sessions only for a gateway that cannot tell runs apart."
+        @if ctx.can_call(Rpc::AccountGet) {
+            p.quiet { "A key without an identity is a personal key. Its calls have your name and use your budgets." }
         }
         button.primary { "Issue this key" }
     };
-    ctx.form(&url("/console/keys"), content)
+    ctx.form(&url(PATH), content)
 }

@@ -316,13 +316,10 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::AccessDenied => "Access denied",
         Kind::CredentialIssued => "API key issued",
         Kind::CredentialRevoked => "API key revoked",
-        Kind::TokenIssued => "Service token issued",
-        Kind::TokenRevoked => "Service token revoked",
         Kind::IdentityRevoked => "Identity revoked",
         Kind::IdentityReinstated => "Identity reinstated",
         Kind::ReinstateRequested => "Identity reinstatement requested",
         Kind::ConsoleSignedIn => "Console sign-in",
-        Kind::ConsoleEnded => "Console session ended",
         Kind::PriceTableSet => "Price table replaced",
         Kind::IssuerSet => "Issuer set",
         Kind::IssuerProposed => "Issuer proposed",
@@ -418,18 +415,12 @@ fn detail_summary(detail: &Detail) -> String {
         }
         Detail::ApiKeyIssued {
             holder, expires_at, ..
-        }
-        | Detail::PersonalKeyIssued {
-            holder, expires_at, ..
-        }
-        | Detail::TokenIssued {
-            holder, expires_at, ..
         } => {
             let expiry = expires_at.utc();
             let date = expiry.split('T').next().unwrap_or_default();
             format!("for {}, valid until {date}", identity_name(holder))
         }
-        Detail::CredentialRevoked { holder, .. } | Detail::ConsoleEnded { holder, .. } => {
+        Detail::CredentialRevoked { holder, .. } | Detail::SignedOut { holder, .. } => {
             format!("for {}", identity_name(holder))
         }
         Detail::Issuer { name, .. } => name.clone(),

@@ -74,7 +74,7 @@ pub async fn open_link(
 
 /// Ends the browser's console session.
 pub async fn sign_out(ctx: PageContext, _: CsrfForm) -> Response {
-    match ctx.call(admin::CredentialsLeaveConsoleRequest {}).await {
+    match ctx.call(admin::CredentialsSignOutRequest::default()).await {
         Ok(_) => {
             let content = html! {
                 h1 { "Signed out" }
@@ -136,11 +136,7 @@ pub fn sign_in_page(failure: &RpcError, issuers: &[(&str, &str)]) -> Response {
     let content = html! {
         h1 { "Sign in" }
         p.notice.warn role="alert" { (failure.message) }
-        @for (name, host) in issuers {
-            // Several issuers can have the same host.
-            @let label = if issuers.len() == 1 { host } else { name };
-            (button_link(&url(OIDC_PATH).query("issuer", name), &format!("Sign in with {label}")))
-        }
+        (issuer_buttons("Sign in", issuers, ""))
         p { "Run this command on a machine that has your certificate. It prints a link for that machine, which works once and expires after ten minutes." }
         pre { "haltgate console" }
         p { "To sign in on another device, add " code { "--link" } ". That link expires after one minute." }
@@ -154,13 +150,24 @@ pub async fn not_found(ctx: PageContext, uri: Uri) -> Response {
     ctx.page("Page not found", Refresh::Never, None, Err(failure))
 }
 
+/// Renders a link to each issuer. `proof` is empty unless the browser answers a request of the CLI.
+pub(crate) fn issuer_buttons(verb: &str, issuers: &[(&str, &str)], proof: &str) -> Markup {
+    html! {
+        @for (name, host) in issuers {
+            // Several issuers can have the same host.
+            @let label = if issuers.len() == 1 { host } else { name };
+            (button_link(&url(OIDC_PATH).query("issuer", name).query("request", proof), &format!("{verb} with {label}")))
+        }
+    }
+}
+
 /// Renders a paragraph with a link that looks like a button.
 fn button_link(target: &Url, label: &str) -> Markup {
     html! { p { a.button.primary href=(target) { (label) } } }
 }
 
 /// Renders a page without the sidebar.
-fn standalone_page(status: StatusCode, title: &str, content: Markup) -> Response {
+pub(crate) fn standalone_page(status: StatusCode, title: &str, content: Markup) -> Response {
     document(
         status,
         title,

@@ -5,7 +5,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use haltgate_decision::NanoUsd;
-use haltgate_decision::identity::TOKEN_SEPARATOR;
+use haltgate_decision::identity::SERVICE_SEPARATOR;
 use haltgate_state_machine::RunId;
 use haltgate_state_machine::row::BudgetTarget;
 use maud::{Markup, html};
@@ -184,14 +184,14 @@ pub fn identity(text: &str) -> Markup {
         ["node", id] => return html! { "node " (id) },
         _ => return html! { (text) },
     };
-    // The name of a service token is `ISSUER:NAME` or `ISSUER:cluster:NAME`.
-    let (name, description) = match name.split(TOKEN_SEPARATOR).collect::<Vec<_>>().as_slice() {
-        // Other roles keep the full name, so that a token cannot look like another user.
+    // The name of a service key is `ISSUER:NAME` or `ISSUER:cluster:NAME`.
+    let (name, description) = match name.split(SERVICE_SEPARATOR).collect::<Vec<_>>().as_slice() {
+        // Other roles keep the full name, so that a service cannot look like another user.
         _ if !description.starts_with("detector ") => (name, description),
-        [issuer, token] => (*token, format!("{description}, token issued by {issuer}")),
-        [issuer, "cluster", token] => (
-            *token,
-            format!("{description}, token issued by cluster user {issuer}"),
+        [issuer, service] => (*service, format!("{description}, key issued by {issuer}")),
+        [issuer, "cluster", service] => (
+            *service,
+            format!("{description}, key issued by cluster user {issuer}"),
         ),
         _ => (name, description),
     };

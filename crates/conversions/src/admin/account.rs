@@ -2,49 +2,10 @@
 
 use haltgate_audit::detail::BalanceReading;
 use haltgate_audit::facts::DecisionInputs;
-use haltgate_decision::{CredentialId, Digest, DurationNs, Reason};
+use haltgate_decision::Reason;
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::proto::haltgate::audit::v1::AuditSession;
 use haltgate_protocol::proto::shackle::v1::{AuditEntry, SessionState};
-use haltgate_protocol::validate::{ValidationError, visible_name};
-use haltgate_state_machine::command::{IssuePersonalKey, Principal, RevokeCredential};
-
-use super::{LABEL_BYTES_MAX, revoke_credential};
-use crate::request_fingerprint::Fingerprint;
-
-/// Parses an `Account.IssueKey` request. The last parameter is the stored form of the new key.
-pub fn issue_key(
-    message: &proto::AccountIssueKeyRequest,
-    caller: Principal,
-    (id, secret): (CredentialId, Digest),
-) -> Result<IssuePersonalKey, ValidationError> {
-    visible_name("label", &message.label, 0, LABEL_BYTES_MAX)?;
-    let request = Fingerprint::new("issue_personal_key")
-        .text(&message.label)
-        .number(u64::from(message.ttl_seconds))
-        .finish(&message.request_id)?;
-    Ok(IssuePersonalKey {
-        by: caller,
-        id,
-        secret,
-        valid_for: DurationNs::from_secs(u64::from(message.ttl_seconds)),
-        label: Some(message.label.clone()).filter(|label| !label.is_empty()),
-        request,
-    })
-}
-
-/// Parses an `Account.RevokeKey` request.
-pub fn revoke_key(
-    message: proto::AccountRevokeKeyRequest,
-    caller: Principal,
-) -> Result<RevokeCredential, ValidationError> {
-    let message = proto::CredentialsRevokeRequest {
-        request_id: message.request_id,
-        key_id: message.key_id,
-        reason: "revoked by its owner".to_owned(),
-    };
-    revoke_credential(&message, caller)
-}
 
 /// Describes a session with its summary from the search index and, if it is still stored, its state.
 pub fn run(summary: AuditSession, state: Option<SessionState>) -> proto::AccountRun {

@@ -18,7 +18,7 @@
 
 use std::fmt;
 
-use super::TOKEN_SEPARATOR;
+use super::SERVICE_SEPARATOR;
 use crate::{AgentId, AttributeValue, OrganizationId, SessionId};
 
 /// The reserved organization in which kill switch drills run. No certificate belongs to it.
@@ -267,8 +267,12 @@ impl Identity {
             .map(|agent| format!("spiffe://{DOMAIN}/org/{organization}/agent/{agent}"));
         let names: Vec<String> = agents.chain([format!("spiffe://{DOMAIN}/{path}")]).collect();
         match Self::from_uris(DOMAIN, names.iter().map(String::as_str))? {
-            Self::Proxy { .. } | Self::User { .. } | Self::Node(_) => Err(IdentityError::InvalidUri(
-                "an API key can be issued only to an agent or a sidecar",
+            Self::Proxy { .. }
+            | Self::Node(_)
+            | Self::User {
+                role: Role::Member, ..
+            } => Err(IdentityError::InvalidUri(
+                "an API key cannot act as a proxy, a node or a member",
             )),
             holder => Ok(holder),
         }
@@ -285,9 +289,20 @@ impl Identity {
         }
     }
 
-    /// Returns the user whose role applies to a service token such as `cluster/operator/ada:pager`.
-    pub fn for_token(path: &str) -> Result<Self, IdentityError> {
-        Self::parse_user(path.split_once(TOKEN_SEPARATOR).map_or(path, |(user, _)| user))
+    /// Returns the identities whose revocation applies to this one: itself and, for a role in an
+    /// organization, the user's member identity.
+    pub fn revocation_keys(&self) -> Vec<String> {
+        let mut keys = vec![self.to_string()];
+        if let Self::User {
+            organization: Some(organization),
+            role,
+            name,
+        } = self
+            && *role != Role::Member
+        {
+            keys.push(format!("org/{organization}/member/{name}"));
+        }
+        keys
     }
 
     /// Builds a sidecar identity from exactly one sidecar URI and the agent URIs of the same
@@ -381,9 +396,9 @@ pub fn organization_id(text: &str) -> Result<OrganizationId, IdentityError> {
 ///
 /// # Errors
 /// Fails unless the text is a valid [`AttributeValue`] that every URI parser reads in the same way,
-/// and has no [`TOKEN_SEPARATOR`].
+/// and has no [`SERVICE_SEPARATOR`].
 pub fn parse_user_name(text: &str) -> Result<AttributeValue, IdentityError> {
-    let is_plain = !text.starts_with('.') && !text.contains([TOKEN_SEPARATOR, '%', '?', '#', '\\']);
+    let is_plain = !text.starts_with('.') && !text.contains([SERVICE_SEPARATOR, '%', '?', '#', '\\']);
     AttributeValue::parse(text).ok().filter(|_| is_plain).ok_or(IdentityError::InvalidUri(
         "a user name must be 1 to 128 visible ASCII characters other than /,=*:%?#\\ and must not start with a dot",
     ))

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 /// Adds the paths, schemas and security schemes of the admin API to `document`.
 pub fn add_to(document: &mut Value) {
     let schemes = &mut document["components"]["securitySchemes"];
-    schemes["service_token"] = json!({ "type": "http", "scheme": "bearer" });
+    schemes["service_key"] = json!({ "type": "http", "scheme": "bearer" });
     schemes["client_certificate"] = json!({ "type": "mutualTLS" });
     for (rpc, path) in super::endpoints() {
         let Some(method) = super::descriptor(rpc) else {
@@ -26,7 +26,7 @@ pub fn add_to(document: &mut Value) {
             "operationId": path.trim_start_matches("/v1/").replace(['/', '-'], "_"),
             "tags": [method.parent_service().name()],
             "description": comment(&method.parent_file(), method.path()),
-            "security": [{ "service_token": [] }, { "client_certificate": [] }],
+            "security": [{ "service_key": [] }, { "client_certificate": [] }],
             "requestBody": { "content": { "application/json": { "schema": request } } },
             "responses": {
                 "200": { "description": "Success", "content": { "application/json": { "schema": response } } },

@@ -71,9 +71,9 @@ impl Forwarder {
         let Remote { pool, timeout, .. } = match rpc {
             // The cluster does not know this console's session, and would end the user's sessions
             // in all other browsers instead.
-            Rpc::CredentialsLeaveConsole => {
+            Rpc::CredentialsSignOut => {
                 self.sign_in.end_session();
-                return Ok(encode(&admin::CredentialsLeaveConsoleResponse::default()));
+                return Ok(encode(&admin::CredentialsSignOutResponse::default()));
             }
             // Every role may read an approval request, but only an approver may see its secrets.
             Rpc::ApprovalsGet if asks_for_secrets(&message) => self.remote(Rpc::ApprovalsDecide),

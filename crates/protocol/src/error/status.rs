@@ -14,7 +14,7 @@ impl Code {
             Self::ProtocolVersionMismatch => Grpc::FailedPrecondition,
             Self::SessionNotFound => Grpc::NotFound,
             Self::Unauthenticated => Grpc::Unauthenticated,
-            Self::PermissionDenied => Grpc::PermissionDenied,
+            Self::PermissionDenied | Self::ConfirmationRequired => Grpc::PermissionDenied,
             Self::RateLimited => Grpc::ResourceExhausted,
             Self::BudgetHeld => Grpc::ResourceExhausted,
             Self::MessageTooLarge => Grpc::ResourceExhausted,

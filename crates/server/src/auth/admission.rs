@@ -18,7 +18,7 @@ use haltgate_limits::{Permit, QuotaPool};
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError};
 use haltgate_state_machine::command::Principal;
-use haltgate_state_machine::row::{Credential, Session, TokenAccess};
+use haltgate_state_machine::row::Session;
 
 use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::rbac::{Target, acting_identity, describe_allowed, permits};
@@ -76,11 +76,11 @@ impl RequestContext {
     /// Returns the caller in the form that is stored in Raft commands.
     pub fn principal(&self) -> Principal {
         let credential = match &self.caller.credential {
-            PresentedCredential::Token(id, token) | PresentedCredential::Delegation(id, token) => {
+            PresentedCredential::ServiceKey(id, key) | PresentedCredential::Delegation(id, key) => {
                 return Principal {
                     credential: Some(id.clone()),
                     proxy: self.caller.proxy.clone(),
-                    ..token.holder.clone()
+                    ..key.holder.clone()
                 };
             }
             PresentedCredential::Jwt(token) => {
@@ -186,38 +186,17 @@ impl Admission {
         // The message has not been parsed yet, so this checks only that the role may call the RPC.
         // The target is checked once it is known.
         self.check_role(&ctx, Target::CheckedLater)?;
-        if let PresentedCredential::Token(_, token) = &caller.credential {
-            self.check_token_limits(&ctx, token)?;
-        }
-        if rpc == Rpc::TokensIssue && caller.is_signed_in() {
-            let reason = "a login cannot issue service tokens, because they would outlive it; use a client certificate";
-            return Err(self.deny(&ctx, "role", reason.to_owned()));
+        if let PresentedCredential::ServiceKey(_, key) = &caller.credential
+            && key.halts_only
+            && rpc != Rpc::HaltsEngage
+        {
+            let reason = format!(
+                "permission denied for {}: this key can only engage halts",
+                key.holder.name
+            );
+            return Err(self.deny(&ctx, "role", reason));
         }
         Ok(ctx)
-    }
-
-    /// Checks the limits that apply to a service token in addition to its role. The state
-    /// machine's `token_permits` checks them again for each command.
-    fn check_token_limits(&self, ctx: &RequestContext, token: &Credential) -> Result<(), RpcError> {
-        let name = &token.holder.name;
-        let reason = match ctx.rpc {
-            Rpc::HaltsEngage => return Ok(()),
-            _ if token.token_access == Some(TokenAccess::HaltsOnly) => {
-                "this service token can only engage halts"
-            }
-            Rpc::TokensIssue | Rpc::CredentialsOpenConsole | Rpc::CredentialsLeaveConsole => {
-                "a service token cannot issue tokens or use the console; use a client certificate"
-            }
-            Rpc::CredentialsIssue if token.token_access != Some(TokenAccess::WithApiKeys) => {
-                "this service token cannot issue API keys; issue a token with `--allow-api-keys`"
-            }
-            // The owner of an issuer can create credentials for agents.
-            Rpc::IssuersSet if token.token_access != Some(TokenAccess::WithApiKeys) => {
-                "this service token cannot set issuers; issue a token with `--allow-api-keys`"
-            }
-            _ => return Ok(()),
-        };
-        Err(self.deny(ctx, "role", format!("permission denied for {name}: {reason}")))
     }
 
     /// Returns the caller's identity if its credential has neither expired nor been revoked.
@@ -225,7 +204,7 @@ impl Admission {
         let identity = caller.identity.as_ref();
         let kind = match caller.credential {
             PresentedCredential::ApiKey(..)
-            | PresentedCredential::Token(..)
+            | PresentedCredential::ServiceKey(..)
             | PresentedCredential::Login(_)
             | PresentedCredential::Delegation(..) => "key",
             PresentedCredential::Console(..) => "console",

@@ -9,7 +9,6 @@ use haltgate_cluster::Priority;
 use haltgate_decision::OrganizationId;
 use haltgate_decision::identity::{Identity, Role};
 use haltgate_protocol::rpc::Rpc;
-use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::BudgetTarget;
 use haltgate_state_machine::{GuardScope, Scope};
 
@@ -55,7 +54,11 @@ pub fn acting_identity(roles: &[Identity], rpc: Rpc) -> Option<&Identity> {
     let may_call = |identity: &Identity, rpc| permits(identity, rpc, Target::CheckedLater);
     let permitted = roles.iter().filter(|identity| may_call(identity, rpc));
     permitted.min_by_key(|identity| {
-        let needs_ownership = rpc == Rpc::GuardsPut && !may_call(identity, Rpc::GuardsPutBundle);
+        // With these RPCs, only an operator may change what others own.
+        let needs_ownership = matches!(
+            rpc,
+            Rpc::GuardsPut | Rpc::CredentialsIssue | Rpc::CredentialsRevoke | Rpc::CredentialsSignOut
+        ) && !may_call(identity, Rpc::GuardsPutBundle);
         (needs_ownership, identity.organization().is_some())
     })
 }
@@ -136,8 +139,8 @@ const MEMBERS: AllowedRoles = AllowedRoles {
     organization: &[Member],
     ..DENY_ALL
 };
-/// Opening and ending one's own console sessions.
-const USE_CONSOLE: AllowedRoles = AllowedRoles {
+/// The state machine limits what each role may do with other users' credentials.
+const ALL_USERS: AllowedRoles = AllowedRoles {
     organization: &[Operator, Approver, Auditor, Admin, Member],
     ..READ
 };
@@ -212,12 +215,6 @@ pub fn budget_write_target(target: &BudgetTarget) -> Target<'_> {
             .map_or(Target::Cluster, Target::Organization),
         BudgetTarget::Scope(scope) => organization_target(scope.organization()),
     }
-}
-
-/// Returns the target of a request that issues an API key to `holder`.
-pub fn holder_target(holder: &Principal) -> Target<'_> {
-    let organization = holder.organization.as_ref();
-    organization.map_or(Target::Cluster, Target::Organization)
 }
 
 /// Returns the target of a request that changes a guard. Only cluster-wide roles may change guards
@@ -366,7 +363,8 @@ mod tests {
         )
         .unwrap();
         for (rpc, expected) in [
-            (Rpc::AccountRevokeKey, Some("org/acme/member/ada")),
+            (Rpc::AccountGet, Some("org/acme/member/ada")),
+            (Rpc::CredentialsRevoke, Some("org/acme/admin/ada")),
             (Rpc::SessionsList, Some("cluster/auditor/ada")),
             (Rpc::HaltsEngage, Some("org/acme/admin/ada")),
             (Rpc::BudgetsSet, Some("org/acme/admin/ada")),

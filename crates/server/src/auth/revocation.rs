@@ -13,7 +13,7 @@ use haltgate_decision::CredentialId;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::issuer::IssuerState;
-use haltgate_state_machine::row::{Credential, Read as _, RevokedCredential};
+use haltgate_state_machine::row::{Credential, Read as _, RevokedCredential, User};
 use haltgate_store::injected_bug;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
@@ -53,12 +53,10 @@ pub enum CredentialError {
     ApiKeyEnded,
     #[error("the credential of this delegated session has expired or was revoked; delegate again")]
     DelegationEnded,
-    #[error(
-        "the service token has expired or was revoked; create a new one with `haltgate access token issue`"
-    )]
-    TokenEnded,
     #[error("this login has expired or was ended; sign in again with `haltgate login`")]
     LoginEnded,
+    #[error("this user has lost a role; reconnect")]
+    RolesChanged,
     #[error(
         "this personal key is suspended until its owner signs in again; run `haltgate login`, and issue a new key if that does not help"
     )]
@@ -149,26 +147,17 @@ impl RevocationChecker {
                     return Err(CredentialError::KeyHolderChanged);
                 }
             }
-            PresentedCredential::Login(id) => self.check_exists(id, CredentialError::LoginEnded)?,
-            PresentedCredential::Delegation(id, stored) => {
-                self.check_exists(id, CredentialError::DelegationEnded)?;
-                if stored.expires_at <= SystemClock::default().now()
-                    || self.tls.crl_contains(&caller.revocation_keys)
-                {
+            PresentedCredential::Login(id) => self.check_login(id, caller, CredentialError::LoginEnded)?,
+            PresentedCredential::Delegation(id, _) => {
+                if self.valid_credential(id)?.is_none() || self.tls.crl_contains(&caller.revocation_keys) {
                     return Err(CredentialError::DelegationEnded);
                 }
             }
-            PresentedCredential::Token(id, token) => {
-                self.check_exists(id, CredentialError::TokenEnded)?;
-                // Log time stands still on a node without a leader, so also check the system clock.
-                if token.expires_at <= SystemClock::default().now()
-                    || self.tls.crl_contains(&caller.revocation_keys)
-                {
-                    return Err(CredentialError::TokenEnded);
-                }
+            PresentedCredential::ServiceKey(id, _) => {
+                self.valid_credential(id)?.ok_or(CredentialError::ApiKeyEnded)?;
             }
             PresentedCredential::Console(id) => {
-                self.check_exists(id, CredentialError::ConsoleSessionEnded)?;
+                self.check_login(id, caller, CredentialError::ConsoleSessionEnded)?;
                 if self.tls.crl_contains(&caller.revocation_keys) {
                     return Err(CredentialError::ConsoleCertificateRevoked);
                 }
@@ -220,21 +209,33 @@ impl RevocationChecker {
         Ok(())
     }
 
-    /// Checks that the cluster still has a valid credential with this ID, and returns the error
-    /// `otherwise` if it does not.
-    fn check_exists(&self, id: &CredentialId, otherwise: CredentialError) -> Result<(), CredentialError> {
-        self.valid_credential(id)?.map(drop).ok_or(otherwise)
+    /// Checks that a login is valid, and that its user still has the roles with which it connected.
+    fn check_login(
+        &self,
+        id: &CredentialId,
+        caller: &Caller,
+        ended: CredentialError,
+    ) -> Result<(), CredentialError> {
+        let Some(origin) = self.valid_credential(id)?.ok_or(ended)?.user else {
+            return Ok(());
+        };
+        let user = self.node.reader().cached().get::<User>(&origin.member)?;
+        let has_roles = user.is_some_and(|user| {
+            caller
+                .revocation_keys
+                .iter()
+                .all(|role| user.identities.contains(role))
+        });
+        has_roles.then_some(()).ok_or(CredentialError::RolesChanged)
     }
 
-    fn valid_credential(&self, id: &CredentialId) -> Result<Option<Credential>, CredentialError> {
-        let rows = self.node.reader().cached();
-        Ok(match query::credential(&rows, id)? {
-            // A user whom the issuer has removed must also lose access while log time stands still.
-            Some(found) if found.user.is_some() || found.holder.delegated_session().is_some() => {
-                query::credential_at(&rows, id, SystemClock::default().now())?
-            }
-            found => found,
-        })
+    /// Log time stands still on a node without a leader, so this also uses the system clock.
+    pub fn valid_credential(&self, id: &CredentialId) -> Result<Option<Credential>, CredentialError> {
+        Ok(query::credential_at(
+            &self.node.reader().cached(),
+            id,
+            SystemClock::default().now(),
+        )?)
     }
 
     /// Returns a personal key that has neither expired nor been revoked. If such a key is not valid,

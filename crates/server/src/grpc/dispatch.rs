@@ -20,6 +20,7 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 
 use crate::auth::admission::RequestContext;
+use crate::auth::confirmation;
 use crate::grpc::service::{self, ResponseStream};
 use crate::grpc::timeout::request_timeout;
 use crate::state::ServerState;
@@ -64,6 +65,7 @@ macro_rules! serve_row {
     (one $incoming:ident, $handler:path, $request:ty, $reply:ty) => {
         $incoming.unary(|state, ctx, message| {
             Box::pin(async move {
+                confirmation::check(&state.cluster, ctx, &message).await?;
                 let message = decode_request::<$request>(message)?;
                 let response = Response::<$reply>::from($handler(state, ctx, message).await?);
                 Ok(response.map(|reply| encode(&reply)))

@@ -22,7 +22,6 @@ pub mod identities;
 pub mod issuers;
 pub mod sessions;
 mod tickets;
-pub mod tokens;
 pub mod usage;
 mod wait_approval;
 

@@ -1,7 +1,7 @@
 //! Authenticates the callers of the HTTP admin API, and applies the limits for users.
 //!
-//! A caller presents a service token, a login token or a client certificate. Cookies are never read
-//! here. A browser presents a client certificate automatically, so those requests are also checked
+//! A caller presents a service key, a login or a client certificate. Cookies are never read here.
+//! A browser presents a client certificate automatically, so those requests are also checked
 //! for cross-site request forgery (CSRF).
 
 use std::sync::Arc;
@@ -10,29 +10,25 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::to_bytes;
 use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN};
+use axum::http::header::{CONTENT_TYPE, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::any;
-use haltgate_decision::identity::Identity;
 use haltgate_http_api::{Problem, RpcClient};
-use haltgate_limits::{QuotaKey, QuotaPool};
+use haltgate_limits::QuotaPool;
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError, ValidationError};
-use haltgate_state_machine::row::{Credential, Read as _, RevokedCredential, TokenAccess};
 
-use crate::http::state::{HttpState, NO_CALLER};
-use crate::identity::bearer_credential::ServiceToken;
-use crate::identity::caller::{Caller, PresentedCredential};
+use crate::http::bearer;
+use crate::http::state::HttpState;
+use crate::identity::caller::Caller;
 use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};
 use crate::net::connection;
 
-const CREDENTIAL_REQUIRED: &str = "the admin API requires a service token (`Authorization: Bearer hg_svc_...`) \
-    or a user's client certificate; create a token with `haltgate access token issue`";
-const MALFORMED_TOKEN: &str = "malformed service token: expected `Authorization: Bearer hg_svc_...`; check that \
-    it was copied exactly, and that it is not an API key";
+const CREDENTIAL_REQUIRED: &str = "the admin API requires a service key (`Authorization: Bearer hg_...`) or a \
+    user's client certificate; create a key with `haltgate access api-key issue cluster/operator/NAME`";
 
 /// The state of one route.
 #[derive(Clone)]
@@ -92,26 +88,15 @@ async fn serve(State(endpoint): State<Endpoint>, request: Request, next: Next) -
 
 /// Returns the holder of the request's token or, if it has none, the connection's client.
 async fn authenticate(http: &HttpState, request: &Parts) -> Result<Arc<Caller>, RpcError> {
-    if let Some(user) = http.login_owner(request).await? {
-        return Ok(user);
+    let caller = http.caller(request).await?;
+    if bearer::token(&request.headers).is_none() {
+        caller
+            .identity
+            .as_ref()
+            .map_err(|_| http.reject(CREDENTIAL_REQUIRED))?;
+        check_not_cross_site(&request.headers)?;
     }
-    let connection = request.extensions.get::<Arc<Caller>>();
-    let connection = connection.ok_or_else(|| RpcError::internal(NO_CALLER))?;
-    let reject = |reason: &str| http.state.admission.unauthenticated("key", reason);
-    match (request.headers.get(AUTHORIZATION), connection.identity.is_ok()) {
-        (None, false) => Err(reject(CREDENTIAL_REQUIRED)),
-        (None, true) => check_not_cross_site(&request.headers).map(|()| Arc::clone(connection)),
-        (Some(_), true) => Err(reject(
-            "present either a client certificate or a service token, but not both",
-        )),
-        (Some(header), false) => {
-            let text = header.to_str().unwrap_or_default().strip_prefix("Bearer ");
-            let token = text
-                .and_then(ServiceToken::parse)
-                .ok_or_else(|| reject(MALFORMED_TOKEN))?;
-            token_holder(http, connection, &token).await.map(Arc::new)
-        }
-    }
+    Ok(caller)
 }
 
 /// Rejects a request that a web page could have sent. Browsers add `Origin` to every POST request,
@@ -126,54 +111,4 @@ fn check_not_cross_site(headers: &HeaderMap) -> Result<(), RpcError> {
         Some(media_type) if media_type.trim().eq_ignore_ascii_case("application/json") => Ok(()),
         _ => Err(ValidationError::new("Content-Type", "must be application/json").into()),
     }
-}
-
-/// Returns the caller that a service token authenticates. Only digests of secrets are compared, so
-/// a timing attack reveals nothing about the secret.
-async fn token_holder(
-    http: &HttpState,
-    connection: &Caller,
-    token: &ServiceToken,
-) -> Result<Caller, RpcError> {
-    let (id, admission) = (token.id(), &http.state.admission);
-    let reject = |reason: &str| admission.unauthenticated("key", reason);
-    let revoked = http
-        .state
-        .cluster
-        .read_local(|view| view.get::<RevokedCredential>(id))?;
-    if let Some(revoked) = revoked.filter(|revoked| revoked.secret == token.digest()) {
-        admission
-            .failures
-            .record_revoked(revoked.holder, &format!("service token {id}"));
-        return Err(reject(
-            "this service token was revoked; create a new one with `haltgate access token issue`",
-        ));
-    }
-    let stored = http.credential(connection, id).await?;
-    let stored = stored.filter(|stored| stored.secret == token.digest() && stored.token_access.is_some());
-    let stored =
-        stored.ok_or_else(|| reject("unknown service token: it has expired or was copied incorrectly"))?;
-    Ok(Caller {
-        roles: Vec::new(),
-        proxy: None,
-        identity: Identity::for_token(&stored.holder.name),
-        address: connection.address,
-        quota_key: quota_key(&stored),
-        revocation_keys: stored.holder.revocation_keys().collect(),
-        credential: PresentedCredential::Token(id.clone(), Box::new(stored)),
-    })
-}
-
-/// Returns the key for a token's rate limits and quotas. The tokens of one issuer in one
-/// organization share a key, so more tokens do not raise the limits. Tokens that only engage halts
-/// have a second key, so a busy token can delay neither them nor its issuer.
-fn quota_key(token: &Credential) -> QuotaKey {
-    let organization = token.holder.organization.as_ref().map(|id| id.as_str());
-    let class = if token.token_access == Some(TokenAccess::HaltsOnly) {
-        "halts"
-    } else {
-        "tokens"
-    };
-    let name = format!("{}:{class}:{}", token.issued_by, organization.unwrap_or_default());
-    QuotaKey::new(organization, &name).reserved()
 }

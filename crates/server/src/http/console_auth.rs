@@ -6,26 +6,26 @@
 //! CSRF tokens of its forms.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
-use haltgate_cluster::Priority;
+use haltgate_cluster::{Clock as _, Priority, SystemClock};
 use haltgate_console::{AuthenticatedUser, Login};
-use haltgate_decision::Timestamp;
 use haltgate_decision::identity::Identity;
 use haltgate_http_api::RpcClient;
 use haltgate_protocol::RpcError;
 use haltgate_protocol::rpc::Rpc;
 use haltgate_state_machine::command::{Command, TouchConsoleSession};
-use haltgate_state_machine::row::{CONSOLE_IDLE_TIMEOUT, CONSOLE_TOUCH_INTERVAL, Credential};
+use haltgate_state_machine::row::Credential;
+use haltgate_state_machine::row::login::{CONSOLE_IDLE_TIMEOUT, CONSOLE_TOUCH_INTERVAL};
 
 use crate::auth::rbac::{Target, acting_identity, permits};
 use crate::http::oidc;
-use crate::http::state::{HttpState, NO_CALLER};
+use crate::http::state::{self, HttpState};
 use crate::identity::bearer_credential::ConsoleToken;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::net::connection;
@@ -68,8 +68,7 @@ impl HttpState {
     /// client certificate. Returns the caller for RPCs and the description of the user for the
     /// pages. An interactive request also extends the idle timeout of its console session.
     async fn user(&self, request: &Parts) -> Result<(Arc<Caller>, AuthenticatedUser), RpcError> {
-        let connection = request.extensions.get::<Arc<Caller>>().cloned();
-        let connection = connection.ok_or_else(|| self.unauthenticated(NO_CALLER))?;
+        let connection = Arc::clone(state::connection(&request.extensions)?);
         let cookie = haltgate_console::session_cookie(&request.headers);
         let link = haltgate_console::link_secret(&request.uri);
         let caller = match link.or(cookie).and_then(ConsoleToken::parse) {
@@ -154,10 +153,10 @@ impl HttpState {
         let PresentedCredential::Console(id) = &caller.credential else {
             return Duration::ZERO;
         };
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let row = self.state.node.reader().row::<Credential>(id).ok().flatten();
+        let now = SystemClock::default().now();
         row.map_or(Duration::MAX, |row| {
-            now.saturating_sub(Duration::from_nanos(row.issued_at.nanos()))
+            Duration::from_secs(now.since(row.issued_at).secs())
         })
     }
 
@@ -172,8 +171,7 @@ impl HttpState {
         };
         // The session expires according to the cluster's clock. This node's system clock is used
         // only to decide whether an extension is due.
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now = Timestamp::from_nanos(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX));
+        let now = SystemClock::default().now();
         // Skip the extension if the session has reached its maximum lifetime (`until`), or if it
         // would move the expiry time by less than `CONSOLE_TOUCH_INTERVAL`.
         if expires_at >= console.until

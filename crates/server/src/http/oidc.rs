@@ -1,38 +1,46 @@
-//! Console sign-in with OpenID Connect (the authorization code flow with PKCE).
+//! The pages that send a browser to an issuer (OpenID Connect's authorization code flow with PKCE).
 //!
-//! 1. `/console/oidc` stores a random secret in a cookie and redirects to the issuer. The `state`
-//!    parameter (against login CSRF), the nonce (against token replay) and the PKCE challenge
-//!    (against code interception) are all derived from that secret.
-//! 2. `/console/oidc/callback/ISSUER` exchanges the code and signs the user in. Each issuer has its
-//!    own path, so one issuer cannot obtain the codes of another (RFC 9700, section 4.4.2).
-//! 3. The user gets a console login link, exactly like a user with a certificate.
+//! 1. A random secret goes into a cookie. If the browser answers a [request](crate::http::login) of
+//!    the CLI, the cookie also has its code, and a page first shows what the request grants.
+//! 2. `/console/oidc` redirects to the issuer. The `state` parameter (against login CSRF) is derived
+//!    from the cookie, and the nonce (against token replay) from the PKCE challenge.
+//! 3. `/console/oidc/callback/ISSUER` receives the authorization code. Each issuer has its own path,
+//!    so one issuer cannot obtain the codes of another (RFC 9700, section 4.4.2). The code either
+//!    answers the request, or is exchanged for a console link.
 //!
-//! Nodes store no login state and no tokens, so any node can complete a login that another one
-//! started.
+//! A node keeps no state in memory, so any node can complete a sign-in that another one started.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
+use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
+use axum::http::Method;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::get;
-use base64ct::{Base64UrlUnpadded, Encoding as _};
-use form_urlencoded::Serializer;
+use haltgate_cluster::Priority;
+use haltgate_console::{CODE_PATH, CONFIRM_PATH, OIDC_PATH, RequestPage};
 use haltgate_decision::Digest;
-use haltgate_protocol::RpcError;
+use haltgate_limits::QuotaKey;
+use haltgate_protocol::{Code, RpcError};
+use haltgate_state_machine::Command;
+use haltgate_state_machine::command::{SignInPurpose, UpdateLogin};
+use haltgate_state_machine::row::Read as _;
+use haltgate_state_machine::row::login::{LoginAnswer, LoginRequest};
 use parking_lot::Mutex;
 
-use crate::http::sign_in::NewCredential;
-use crate::http::state::{HttpState, NO_CALLER};
+use crate::http::sign_in::TargetLogin;
+use crate::http::state::{HttpState, connection};
 use crate::identity::bearer_credential::ConsoleToken;
-use crate::identity::caller::Caller;
 use crate::issuers::claims::sanitize;
-use crate::issuers::connections::{FetchError, host};
+use crate::issuers::connections::host;
 use crate::issuers::trusted_issuer::{Grant, TrustedIssuer};
 
 const CALLBACK: &str = "/console/oidc/callback/";
+/// The size limit of an authorization code, which enters the log, and of the form with a user's code.
+const CODE_BYTES_MAX: usize = 4 << 10;
 /// The minimum interval between audit entries for unsolicited callbacks. Any client can send those,
 /// so they must not be able to fill the audit log. The metrics count all of them.
 const UNSOLICITED_AUDIT_INTERVAL: Duration = Duration::from_secs(60);
@@ -43,32 +51,91 @@ pub fn routes(http: &Arc<HttpState>) -> Router {
         unsolicited_audited_at: Mutex::default(),
     };
     Router::new()
-        .route(haltgate_console::OIDC_PATH, get(serve))
+        .route(
+            CODE_PATH,
+            get(async || haltgate_console::code_page(None)).post(serve),
+        )
+        .route(CONFIRM_PATH, get(serve))
+        .route(OIDC_PATH, get(serve))
         .route(&format!("{CALLBACK}{{issuer}}"), get(serve))
         .with_state(Arc::new(flow))
 }
 
 /// Returns the console's sign-in page, which offers each login issuer.
 pub fn sign_in_page(http: &HttpState, failure: &RpcError) -> Response {
-    let issuers = http.issuers.login_issuers().unwrap_or_default();
-    let offered = Vec::from_iter(
+    haltgate_console::sign_in_page(
+        failure,
+        &names_and_hosts(&http.issuers.login_issuers().unwrap_or_default()),
+    )
+}
+
+fn names_and_hosts(issuers: &[TrustedIssuer]) -> Vec<(&str, &str)> {
+    Vec::from_iter(
         issuers
             .iter()
             .map(|issuer| (issuer.name(), host(&issuer.settings.url))),
-    );
-    haltgate_console::sign_in_page(failure, &offered)
+    )
 }
 
 async fn serve(State(flow): State<Arc<CodeFlow>>, request: Request) -> Response {
     let http = Arc::clone(&flow.http);
-    let (parts, _) = request.into_parts();
-    let result = http.render_page(Box::pin(async move { flow.handle(&parts).await }));
+    let (parts, body) = request.into_parts();
+    let path = parts.uri.path().to_owned();
+    let is_for_cli = path == CONFIRM_PATH
+        || param(&parts, "request").is_some()
+        || (path != OIDC_PATH && Attempt::of(&parts).is_some_and(|attempt| attempt.code.is_some()));
+    let result = http.render_page(Box::pin(async move { flow.handle(&parts, body).await }));
     let result = result.await.and_then(|response| response);
     result.unwrap_or_else(|failure| {
-        let mut response = sign_in_page(&http, &failure);
+        let mut response = match path.as_str() {
+            CODE_PATH => haltgate_console::code_page(Some(&failure)),
+            _ if is_for_cli => haltgate_console::return_to_terminal(Some(&failure)),
+            _ => sign_in_page(&http, &failure),
+        };
         haltgate_console::set_login_cookie(&mut response, None);
         response
     })
+}
+
+/// A sign-in that is in progress in one browser.
+struct Attempt {
+    /// A random secret. For the console, it is also the PKCE verifier.
+    secret: ConsoleToken,
+    /// The code of the request that the browser answers.
+    code: Option<String>,
+}
+
+impl Attempt {
+    fn new(code: Option<String>) -> Self {
+        Self {
+            secret: ConsoleToken::generate(),
+            code,
+        }
+    }
+
+    fn of(request: &Parts) -> Option<Self> {
+        let mut parts = haltgate_console::login_cookie(&request.headers)?.split('.');
+        Some(Self {
+            secret: ConsoleToken::parse(parts.next()?)?,
+            code: parts.next().map(str::to_owned),
+        })
+    }
+
+    fn cookie(&self) -> String {
+        let secret = self.secret.secret();
+        self.code
+            .as_ref()
+            .map_or_else(|| secret.to_owned(), |code| format!("{secret}.{code}"))
+    }
+
+    /// Derives a value that only this browser can have received.
+    fn proof(&self, purpose: &str) -> String {
+        Digest::sha256(format!("haltgate sign-in {purpose} v1\n{}", self.cookie()).as_bytes()).to_string()
+    }
+
+    fn state(&self, issuer: &TrustedIssuer) -> String {
+        self.proof(&format!("state {}", issuer.name()))
+    }
 }
 
 struct CodeFlow {
@@ -78,69 +145,133 @@ struct CodeFlow {
 }
 
 impl CodeFlow {
-    /// Starts a login, or completes it if the request is the issuer's callback.
-    async fn handle(&self, request: &Parts) -> Result<Response, RpcError> {
-        let connection = request.extensions.get::<Arc<Caller>>();
-        let connection = connection.ok_or_else(|| RpcError::internal(NO_CALLER))?;
-        let (returning, selected) = (
-            request.uri.path().strip_prefix(CALLBACK),
-            param(request, "issuer"),
-        );
+    async fn handle(&self, request: &Parts, body: Body) -> Result<Response, RpcError> {
+        let path = request.uri.path();
+        if matches!(path, CODE_PATH | CONFIRM_PATH) {
+            return self.show_request(request, body).await;
+        }
+        let (returning, selected) = (path.strip_prefix(CALLBACK), param(request, "issuer"));
         let issuer = self
             .http
-            .login_issuer(connection, returning.or(selected.as_deref()))
+            .login_issuer(
+                connection(&request.extensions)?,
+                returning.or(selected.as_deref()),
+            )
             .await?;
         match returning {
-            Some(_) => self.finish(connection, &issuer, request).await,
-            None => self.start(&issuer).await,
+            Some(_) => self.finish(&issuer, request).await,
+            None => self.start(&issuer, request).await,
         }
     }
 
-    /// Redirects the browser to the issuer.
-    async fn start(&self, issuer: &TrustedIssuer) -> Result<Response, RpcError> {
-        let endpoint = issuer
-            .authorization_endpoint()
-            .await
-            .map_err(|error| self.failed(&error))?;
-        // This token is only used as a random secret. It is not a console session. The secret is
-        // the PKCE verifier, and its SHA-256 digest is the challenge.
-        let attempt = ConsoleToken::generate();
-        let challenge = Base64UrlUnpadded::encode_string(attempt.digest().as_bytes());
-        // The console has no use for a refresh token.
-        let scopes = Vec::from_iter(
-            issuer
-                .scopes()
-                .split(' ')
-                .filter(|scope| *scope != "offline_access"),
-        );
-        let query = Serializer::new(String::new())
-            .append_pair("response_type", "code")
-            .append_pair("client_id", &issuer.settings.audience)
-            .append_pair("redirect_uri", &self.redirect_uri(issuer))
-            .append_pair("scope", &scopes.join(" "))
-            .append_pair("state", &derive("state", issuer, &attempt))
-            .append_pair("nonce", &derive("nonce", issuer, &attempt))
-            .append_pair("code_challenge", &challenge)
-            .append_pair("code_challenge_method", "S256")
-            .finish();
-        let separator = if endpoint.contains('?') { '&' } else { '?' };
-        let mut response = Redirect::to(&format!("{endpoint}{separator}{query}")).into_response();
-        haltgate_console::set_login_cookie(&mut response, Some(attempt.secret()));
+    /// Shows what a request grants, with links to the issuers.
+    ///
+    /// INVARIANT: only a typed code reaches the page of a new login, so a link cannot make a user
+    /// sign in on someone else's machine.
+    async fn show_request(&self, request: &Parts, body: Body) -> Result<Response, RpcError> {
+        let is_typed = request.method == Method::POST;
+        if is_typed && haltgate_console::is_cross_origin(&request.headers) {
+            return Err(self
+                .http
+                .unauthenticated("the code was submitted from another site; type it here"));
+        }
+        let text = match is_typed {
+            true => field(&read_body(body, CODE_BYTES_MAX).await?, "code"),
+            false => param(request, "code"),
+        };
+        let letters = text
+            .unwrap_or_default()
+            .to_ascii_uppercase()
+            .replace(['-', ' '], "");
+        let code = letters
+            .split_at_checked(4)
+            .map(|(start, end)| format!("{start}-{end}"))
+            .unwrap_or_default();
+        let stored = self.open_request(request, &code).await?;
+        if stored.action.is_none() != is_typed {
+            return Err(self.unknown_code());
+        }
+        let mut issuers = self.http.issuers.login_issuers()?;
+        issuers.retain(|issuer| {
+            stored
+                .action
+                .as_ref()
+                .is_none_or(|action| action.issuer == issuer.id.name)
+        });
+        let attempt = Attempt::new(Some(code.clone()));
+        let mut response = haltgate_console::request_page(&RequestPage {
+            code: &code,
+            address: &stored.address,
+            browser_address: &self.http.client_address(request)?.to_string(),
+            action: stored
+                .action
+                .as_ref()
+                .map(|action| (action.method.as_str(), action.details.as_str())),
+            issuers: &names_and_hosts(&issuers),
+            proof: &attempt.proof("request"),
+        });
+        haltgate_console::set_login_cookie(&mut response, Some(&attempt.cookie()));
         Ok(response)
     }
 
-    /// Validates the issuer's callback and forwards the browser to a new console link.
-    async fn finish(
-        &self,
-        connection: &Caller,
-        issuer: &TrustedIssuer,
-        request: &Parts,
-    ) -> Result<Response, RpcError> {
-        let attempt = haltgate_console::login_cookie(&request.headers).and_then(ConsoleToken::parse);
+    /// Returns a request that has no answer yet. A client can also guess codes in its cookie, so
+    /// every lookup is rate-limited.
+    async fn open_request(&self, request: &Parts, code: &String) -> Result<LoginRequest, RpcError> {
+        let http = &self.http;
+        http.state
+            .limits
+            .check_login_request(&QuotaKey::for_address(http.client_address(request)?))?;
+        let stored = http
+            .find(connection(&request.extensions)?, |view| {
+                view.get::<LoginRequest>(code)
+            })
+            .await?;
+        let is_open =
+            |stored: &LoginRequest| stored.answer.is_none() && http.state.cluster.now() < stored.expires_at;
+        stored.filter(is_open).ok_or_else(|| self.unknown_code())
+    }
+
+    fn unknown_code(&self) -> RpcError {
+        self.http.unauthenticated(
+            "this code is wrong, has expired or was already used; check it, or run the command again",
+        )
+    }
+
+    /// Redirects the browser to the issuer.
+    async fn start(&self, issuer: &TrustedIssuer, request: &Parts) -> Result<Response, RpcError> {
+        let attempt = match param(request, "request") {
+            None => Attempt::new(None),
+            // The proof shows that the user has followed the link on the request's page.
+            Some(proof) => Attempt::of(request).filter(|attempt| attempt.proof("request") == proof).ok_or_else(|| {
+                self.http.unauthenticated("this page has expired or another sign-in has started; open the link in your terminal again")
+            })?,
+        };
+        let (challenge, wants_refresh_token) = match &attempt.code {
+            Some(code) => self
+                .open_request(request, code)
+                .await
+                .map(|stored| (stored.challenge, stored.action.is_none()))?,
+            None => (attempt.secret.digest(), false),
+        };
+        let parameters = [
+            ("redirect_uri", redirect_uri(&self.http, issuer)),
+            ("state", attempt.state(issuer)),
+            ("nonce", nonce(issuer, &challenge)),
+        ];
+        let url = issuer
+            .authorization_url(&challenge, wants_refresh_token, &parameters)
+            .await;
+        let mut response = Redirect::to(&url.map_err(RpcError::unavailable)?).into_response();
+        haltgate_console::set_login_cookie(&mut response, Some(&attempt.cookie()));
+        Ok(response)
+    }
+
+    /// Validates the issuer's callback, and either answers the request or signs the browser in.
+    async fn finish(&self, issuer: &TrustedIssuer, request: &Parts) -> Result<Response, RpcError> {
         // Prevent login CSRF, in which an attacker signs the victim's browser in with the
         // attacker's code.
         let Some(attempt) =
-            attempt.filter(|attempt| param(request, "state") == Some(derive("state", issuer, attempt)))
+            Attempt::of(request).filter(|attempt| param(request, "state") == Some(attempt.state(issuer)))
         else {
             let reason = "this login was not started in this browser or has expired; sign in again";
             return Err(self.unsolicited(issuer, reason));
@@ -148,40 +279,52 @@ impl CodeFlow {
         if param(request, "iss").is_some_and(|url| url != issuer.settings.url) {
             return Err(self.unsolicited(issuer, "the response does not come from the selected issuer"));
         }
-        let Some(code) = param(request, "code") else {
-            let error = sanitize(param(request, "error").as_deref().unwrap_or("no reason given"));
-            return Err(self
+        let code = param(request, "code")
+            .filter(|code| code.len() <= CODE_BYTES_MAX)
+            .ok_or_else(|| {
+                let parts = ["error", "error_description"]
+                    .into_iter()
+                    .filter_map(|name| param(request, name));
+                let reason = Vec::from_iter(parts.map(|text| sanitize(&text))).join(": ");
+                format!("the issuer returned no authorization code: {reason}")
+            });
+        let mut response = if let Some(user_code) = attempt.code {
+            self.open_request(request, &user_code).await?;
+            let answer = code.clone().map_or_else(LoginAnswer::Refused, |code| {
+                LoginAnswer::Code(issuer.id.name.clone(), code)
+            });
+            self.http
+                .commit(
+                    Command::UpdateLogin(UpdateLogin::Answer(user_code, answer)),
+                    Priority::RetryIfFull,
+                )
+                .await?;
+            code.map_err(|reason| self.http.unauthenticated(reason))?;
+            haltgate_console::return_to_terminal(None)
+        } else {
+            let grant = Grant::Code {
+                code: &code.map_err(|reason| self.http.unauthenticated(reason))?,
+                verifier: attempt.secret.secret(),
+                redirect_uri: &redirect_uri(&self.http, issuer),
+                nonce: &nonce(issuer, &attempt.secret.digest()),
+            };
+            let tokens = self
                 .http
-                .unauthenticated(format!("the issuer returned no authorization code: {error}")));
+                .exchange_code(self.http.client_address(request)?, issuer, grant)
+                .await?;
+            let link = ConsoleToken::generate();
+            let login = TargetLogin {
+                id: link.id().clone(),
+                secret: link.digest(),
+                purpose: SignInPurpose::Console,
+                refresh_token: None,
+                request: None,
+            };
+            self.http.sign_in(issuer, grant, &tokens, login).await?;
+            haltgate_console::continue_sign_in(link.secret())
         };
-        let _permit = self.http.admit_sign_in(connection, issuer, None).await?;
-        let grant = Grant::Code {
-            code: &code,
-            verifier: attempt.secret(),
-            redirect_uri: &self.redirect_uri(issuer),
-            nonce: &derive("nonce", issuer, &attempt),
-        };
-        let tokens = issuer
-            .exchange(grant)
-            .await
-            .map_err(|error| self.failed(&error))?;
-        let link = ConsoleToken::generate();
-        let credential = NewCredential {
-            id: link.id().clone(),
-            secret: link.digest(),
-            for_console: true,
-        };
-        self.http.sign_in(issuer, grant, &tokens, credential).await?;
-        let mut response = haltgate_console::continue_sign_in(link.secret());
         haltgate_console::set_login_cookie(&mut response, None);
         Ok(response)
-    }
-
-    fn failed(&self, error: &FetchError) -> RpcError {
-        match error {
-            FetchError::Rejected { status: 400, .. } => self.http.unauthenticated(error),
-            _ => RpcError::unavailable(error.to_string()),
-        }
     }
 
     /// Rejects a callback that belongs to no login, and audits at most one per interval.
@@ -193,25 +336,36 @@ impl CodeFlow {
         }
         self.http.unauthenticated(reason)
     }
-
-    /// Returns the redirect URI, which must be registered with the issuer.
-    fn redirect_uri(&self, issuer: &TrustedIssuer) -> String {
-        let console = self.http.state.config.console_url().unwrap_or_default();
-        format!("{console}{CALLBACK}{}", issuer.name())
-    }
 }
 
-fn param(request: &Parts, name: &str) -> Option<String> {
-    let mut pairs = form_urlencoded::parse(request.uri.query()?.as_bytes());
-    pairs.find_map(|(key, value)| (key == name).then(|| value.into_owned()))
+/// Returns the redirect URI, which must be registered with the issuer.
+pub(super) fn redirect_uri(http: &HttpState, issuer: &TrustedIssuer) -> String {
+    let console = http.state.config.console_url().unwrap_or_default();
+    format!("{console}{CALLBACK}{}", issuer.name())
 }
 
-/// Derives a public value, such as `state` or `nonce`, from the secret of a login.
-fn derive(purpose: &str, issuer: &TrustedIssuer, attempt: &ConsoleToken) -> String {
-    let text = format!(
-        "haltgate sign-in {purpose} v1\n{}\n{}",
-        issuer.name(),
-        attempt.secret()
-    );
-    Digest::sha256(text.as_bytes()).to_string()
+/// Returns the nonce of the sign-in with this PKCE challenge.
+pub(super) fn nonce(issuer: &TrustedIssuer, challenge: &Digest) -> String {
+    Digest::sha256(format!("haltgate sign-in nonce v1\n{}\n{challenge}", issuer.name()).as_bytes())
+        .to_string()
+}
+
+/// Returns a parameter of the request's query.
+pub(super) fn param(request: &Parts, name: &str) -> Option<String> {
+    field(request.uri.query()?.as_bytes(), name)
+}
+
+fn field(form: &[u8], name: &str) -> Option<String> {
+    form_urlencoded::parse(form).find_map(|(key, value)| (key == name).then(|| value.into_owned()))
+}
+
+pub(super) async fn read_body(body: Body, bytes_max: usize) -> Result<Bytes, RpcError> {
+    let read = tokio::time::timeout(Duration::from_secs(10), axum::body::to_bytes(body, bytes_max)).await;
+    let bytes = read.ok().and_then(Result::ok);
+    bytes.ok_or_else(|| {
+        RpcError::new(
+            Code::InvalidRequest,
+            "the request body is too large or incomplete",
+        )
+    })
 }

@@ -1,53 +1,42 @@
-//! The routes of `listen.https` and `listen.socket`, and API key authentication.
+//! The routes of `listen.https` and `listen.socket`.
 //!
 //! The `http-api` crate translates the HTTP API to gRPC calls. Its callers authenticate with a
 //! client certificate or an API key. The console and the Slack endpoint have their own
 //! authentication.
 //!
 //! HTTP/2 requests are gRPC calls, and so are gRPC-Web requests, which pass through any reverse
-//! proxy. They are authenticated in the same way as the HTTP API, and can reach only the agent
-//! service. The other services need a login token.
+//! proxy. They are authenticated in the same way as the HTTP API, but only the agent
+//! service accepts a certificate here.
 //!
 //! This serves gRPC clients that have no certificate. Accepting them on the gRPC port would let
 //! anyone without a certificate compete with operators for that port.
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::header::CONTENT_TYPE;
-use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Version};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use futures::FutureExt as _;
-use haltgate_decision::identity::Identity;
 use haltgate_http_api::{Problem, RpcClient, Rpcs};
-use haltgate_limits::QuotaKey;
-use haltgate_protocol::agent::proxy::is_jwt;
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError};
-use haltgate_state_machine::command::Principal;
-use haltgate_state_machine::row::RevokedCredential;
 use tonic_web::GrpcWebLayer;
 use tower::{Layer as _, ServiceExt as _};
 
-use crate::auth::revocation::CredentialError;
 use crate::config::ConfigError;
 use crate::http::admin_api;
 use crate::http::console_auth;
-use crate::http::oauth;
+use crate::http::login;
 use crate::http::slack_buttons;
-use crate::http::state::{HttpState, NO_CALLER};
+use crate::http::state::HttpState;
 use crate::http::websocket;
-use crate::identity;
-use crate::identity::bearer_credential::{ApiKey, LOGIN_PREFIX, TOKEN_PREFIX};
-use crate::identity::caller::{Caller, PresentedCredential};
 use crate::net::connection;
 use crate::state::ServerState;
-use crate::state::cluster_access::storage_error;
 use crate::telemetry::availability::{self, ClientCount};
 use crate::telemetry::metrics::Metrics;
 
@@ -56,7 +45,7 @@ use crate::telemetry::metrics::Metrics;
 /// # Errors
 /// Fails if a file named in `[[issuer_connections]]` cannot be used.
 pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigError> {
-    let http = Arc::new(HttpState::new(Arc::clone(state))?);
+    let http = HttpState::new(Arc::clone(state))?;
     let rpc_client = RpcClient::new(rpcs.clone());
     let console_routes = match state.config.console.enabled {
         true => console_auth::routes(&http, rpc_client.clone()),
@@ -70,7 +59,7 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
     let all = api_routes
         .merge(admin_routes)
         .merge(websocket_routes)
-        .merge(oauth::routes(&http))
+        .merge(login::routes(&http))
         .merge(console_routes)
         .merge(slack_routes);
     Ok(all.layer(from_fn_with_state((http, rpcs), serve)))
@@ -116,23 +105,24 @@ async fn serve_grpc(http: Arc<HttpState>, rpcs: Rpcs, request: Request) -> Respo
         })
 }
 
-/// Serves an agent's call to the agent service, or a login's call to another service.
+/// Serves an agent's call to the agent service, or a user's call to another service.
 async fn call_rpc(http: &HttpState, rpcs: Rpcs, request: Request) -> Result<Response, RpcError> {
     let (mut parts, body) = request.into_parts();
-    let caller = match Rpc::from_route(parts.uri.path()) {
-        Some(rpc) if rpc.is_agent_rpc() => Some(http.caller(&parts).await?),
-        Some(_) => http.login_owner(&parts).await?,
-        None => None,
-    };
-    let caller = caller.ok_or_else(|| {
+    let has_bearer = parts.headers.contains_key(axum::http::header::AUTHORIZATION);
+    let Some(rpc) = Rpc::from_route(parts.uri.path()).filter(|rpc| rpc.is_agent_rpc() || has_bearer) else {
         let reason = "over HTTP/2 and without a login, this port serves only the gRPC service \
             shackle.v1.ShackleDaemon; use HTTP/1.1 for the HTTP API, and `haltgate login` or the gRPC port \
             and a client certificate for other services";
-        RpcError::new(Code::PermissionDenied, reason)
-    })?;
+        return Err(RpcError::new(Code::PermissionDenied, reason));
+    };
+    let caller = http.caller(&parts).await?;
     // Reject the caller before its message is read.
     http.state.admission.authenticate(&caller)?;
-    let user_queue = caller.is_signed_in().then(|| http.queues.for_caller(&caller));
+    let mut user_queue = None;
+    if !rpc.is_agent_rpc() {
+        http.state.admission.authorize(&caller, rpc, Duration::ZERO)?;
+        user_queue = Some(http.queues.for_caller(&caller));
+    }
     parts.extensions.insert(caller);
     let call = rpcs.oneshot(Request::from_parts(parts, tonic::body::Body::new(body)));
     let result = match user_queue {
@@ -214,113 +204,4 @@ async fn authenticate(
         count.record(&http.state.metrics, organization, response.headers_mut());
     }
     Ok(response)
-}
-
-/// Returns the API key from the `Authorization` header or, if there is none, from `X-API-Key`. A
-/// malformed header results in an empty key, which is then rejected.
-fn api_key(headers: &HeaderMap) -> Option<&str> {
-    let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    match text("authorization") {
-        Some(value) => Some(value.strip_prefix("Bearer ").unwrap_or_default()),
-        None => text("x-api-key"),
-    }
-}
-
-impl HttpState {
-    /// Returns the holder of the request's API key or JWT, or else the connection's client.
-    pub(super) async fn caller(&self, request: &Parts) -> Result<Arc<Caller>, RpcError> {
-        let connection = request.extensions.get::<Arc<Caller>>();
-        let connection = connection.ok_or_else(|| RpcError::internal(NO_CALLER))?;
-        match api_key(&request.headers) {
-            Some(text) if is_jwt(text) => {
-                let token = self.workload_token(connection, text).await?;
-                let presented = PresentedCredential::Jwt(Arc::clone(&token));
-                self.bearer(connection, token.identity.clone(), &token.holder, presented)
-            }
-            Some(key) => self.key_holder(connection, key).await,
-            None => Ok(Arc::clone(connection)),
-        }
-    }
-
-    /// Returns the holder of an API key. Only digests of secrets are compared, so a timing attack
-    /// reveals nothing about the secret.
-    async fn key_holder(&self, connection: &Arc<Caller>, key: &str) -> Result<Arc<Caller>, RpcError> {
-        let reject = |reason: &str| self.state.admission.unauthenticated("key", reason);
-        if key.starts_with(LOGIN_PREFIX) {
-            let reason = "a login token cannot make an agent's calls; create a personal key with `haltgate access api-key issue`";
-            return Err(reject(reason));
-        }
-        if key.starts_with(TOKEN_PREFIX) {
-            let reason =
-                "a service token is valid only for the paths under /v1/admin/ that /v1/openapi.json lists";
-            return Err(reject(reason));
-        }
-        let key = ApiKey::parse(key)
-            .ok_or_else(|| reject("malformed API key: expected 69 characters starting with \"hg_\""))?;
-        let revoked = self.state.node.reader().row::<RevokedCredential>(&key.id);
-        let revoked = revoked.map_err(storage_error)?;
-        if let Some(revoked) = revoked.filter(|revoked| revoked.secret == key.digest()) {
-            let failures = &self.state.admission.failures;
-            failures.record_revoked(revoked.holder, &format!("API key {}", key.id));
-            return Err(reject("this API key was revoked; ask an admin for a new one"));
-        }
-        let credential = self.credential(connection, &key.id).await?;
-        let credential = credential.filter(|found| found.secret == key.digest() && found.is_api_key());
-        let credential = credential.ok_or_else(|| {
-            match self.state.admission.revocation.unexpired_personal_key(&key.id) {
-                Some(found) if found.secret == key.digest() => {
-                    reject(&CredentialError::SignInDue.to_string())
-                }
-                _ => reject("unknown API key: it has expired, was revoked or was copied incorrectly"),
-            }
-        })?;
-        let identity =
-            identity::from_holder(&credential.holder).map_err(|reason| reject(&reason.to_string()))?;
-        let holder = credential.holder.clone();
-        let presented = match holder.delegated_session() {
-            Some(_) => PresentedCredential::Delegation(key.id, Box::new(credential)),
-            None => PresentedCredential::ApiKey(key.id, holder.attribution.clone()),
-        };
-        self.bearer(connection, identity, &holder, presented)
-    }
-
-    /// Returns the caller for a valid API key or JWT, if it may be used on this connection.
-    fn bearer(
-        &self,
-        connection: &Caller,
-        identity: Identity,
-        holder: &Principal,
-        presented: PresentedCredential,
-    ) -> Result<Arc<Caller>, RpcError> {
-        let mut caller = Caller {
-            revocation_keys: holder.revocation_keys().collect(),
-            ..Caller::new(identity, connection.address, presented)
-        };
-        // Users who share an agent name have separate rate limits and separate cached permissions.
-        if let Some(attribution) = &holder.attribution {
-            let organization = holder.organization.as_ref().map(|id| id.as_str());
-            caller.quota_key = QuotaKey::new(organization, &holder.name_for(attribution));
-        }
-        match &connection.identity {
-            Ok(proxy @ Identity::Proxy { organization, .. }) => {
-                self.state.admission.authenticate(connection)?;
-                if organization.is_some() && *organization != holder.organization {
-                    let reason = "the proxy's certificate is for another organization than the API key; to serve \
-                        several organizations, the proxy needs a certificate for cluster/proxy/NAME";
-                    return Err(RpcError::new(Code::PermissionDenied, reason));
-                }
-                caller
-                    .revocation_keys
-                    .extend_from_slice(&connection.revocation_keys);
-                caller.proxy = Some(proxy.to_string());
-            }
-            Ok(other) if other.to_string() != holder.name => {
-                return Err(self.state.admission.unauthenticated(
-                    "key", "the client certificate and the API key belong to different identities; present only one of them",
-                ));
-            }
-            Ok(_) | Err(_) => {}
-        }
-        Ok(Arc::new(caller))
-    }
 }

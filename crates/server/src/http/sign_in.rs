@@ -3,17 +3,17 @@
 //! The node itself presents each grant to the issuer, and never accepts an ID token from a client.
 //! Clients therefore need no client secret, and a leaked ID token cannot become a login.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use haltgate_cluster::Priority;
 use haltgate_conversions::refusal_error;
 use haltgate_decision::identity::{Identity, role_identity};
 use haltgate_decision::{CredentialId, Digest};
-use haltgate_limits::{Permit, QuotaKey};
+use haltgate_limits::QuotaKey;
 use haltgate_protocol::RpcError;
 use haltgate_protocol::rpc::Rpc;
-use haltgate_state_machine::command::{Principal, SignIn, SuspendUser};
-use haltgate_state_machine::reply::Issued;
+use haltgate_state_machine::command::{Principal, SignIn, SignInPurpose, SuspendUser};
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::row::user::{Subject, User};
 use haltgate_state_machine::{Command, Reply};
@@ -22,16 +22,19 @@ use tokio::time::timeout;
 use crate::auth::rbac::{Target, permits};
 use crate::http::state::HttpState;
 use crate::identity::caller::Caller;
+use crate::issuers::connections::FetchError;
 use crate::issuers::trusted_issuer::{Grant, IssuerTokens, TokenError, TrustedIssuer};
 
 /// The timeout for recording a sign-in in the cluster.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The login or console link that a sign-in creates.
-pub struct NewCredential {
+/// The login that a sign-in creates or renews. See [`SignIn`] for the fields.
+pub struct TargetLogin {
     pub id: CredentialId,
     pub secret: Digest,
-    pub for_console: bool,
+    pub purpose: SignInPurpose,
+    pub refresh_token: Option<Vec<u8>>,
+    pub request: Option<String>,
 }
 
 impl HttpState {
@@ -47,24 +50,27 @@ impl HttpState {
         self.issuers.login_issuer(name)
     }
 
-    /// Returns the permit with which a client may cause requests to an issuer.
-    ///
-    /// Each issuer has its own share, so a slow one cannot block the others. So does each user with
-    /// a known refresh token, because an attacker can be behind the same address.
-    pub(super) async fn admit_sign_in(
+    /// Presents an authorization code to an issuer. Each client has its own share of the requests
+    /// to each issuer, so that neither a flood nor a slow issuer can block the others.
+    pub(super) async fn exchange_code(
         &self,
-        connection: &Caller,
+        address: IpAddr,
         issuer: &TrustedIssuer,
-        refresh_token: Option<&str>,
-    ) -> Result<Permit, RpcError> {
-        let user = refresh_token.and_then(|token| self.refreshing_users.take(issuer.name(), token));
-        let key = user.unwrap_or_else(|| quota_key(issuer, &connection.quota_key.name()));
-        let permit = self
+        grant: Grant<'_>,
+    ) -> Result<IssuerTokens, RpcError> {
+        let client = format!("{} at {}", QuotaKey::for_address(address).name(), issuer.name());
+        let key = QuotaKey::new(Some(issuer.name()), &client);
+        let _permit = self
             .sign_ins
             .try_acquire(&key, 1)
             .ok_or_else(|| self.sign_ins.refusal())?;
         self.state.limits.wait_for_sign_in(&key).await;
-        Ok(permit)
+        issuer.exchange(grant).await.map_err(|error| match error {
+            FetchError::Rejected {
+                status: 400..=403, ..
+            } => self.unauthenticated(error),
+            _ => RpcError::unavailable(error),
+        })
     }
 
     /// Verifies the issuer's response to a grant, and records the sign-in in the cluster.
@@ -73,8 +79,8 @@ impl HttpState {
         issuer: &TrustedIssuer,
         grant: Grant<'_>,
         tokens: &IssuerTokens,
-        credential: NewCredential,
-    ) -> Result<(Box<User>, Issued), RpcError> {
+        login: TargetLogin,
+    ) -> Result<(), RpcError> {
         let person = match issuer.person(grant, tokens).await {
             Ok(person) => person,
             Err(error) => {
@@ -109,31 +115,13 @@ impl HttpState {
             team: person.team,
             tags: person.tags,
             roles: person.roles,
-            id: credential.id,
-            secret: credential.secret,
-            for_console: credential.for_console,
+            id: login.id,
+            secret: login.secret,
+            purpose: login.purpose,
+            refresh_token: login.refresh_token,
+            request: login.request,
         });
-        match self.commit(command, priority).await? {
-            Reply::SignedIn(user, issued) => {
-                if let (Some(token), _) | (None, Grant::Refresh(token)) =
-                    (tokens.refresh_token.as_deref(), grant)
-                {
-                    let key = quota_key(issuer, &user.id()).reserved();
-                    self.refreshing_users.insert(issuer.name(), token, key);
-                }
-                // Waiting saves a read from the leader when the credential is first used.
-                let _may_time_out = timeout(
-                    COMMIT_TIMEOUT,
-                    self.state.node.reader().wait_applied(issued.position.log_index),
-                )
-                .await;
-                Ok((user, issued))
-            }
-            Reply::Refused(refusal) => Err(refusal_error(refusal)),
-            _ => Err(RpcError::internal(
-                "internal error: unexpected reply to a sign-in",
-            )),
-        }
+        self.commit(command, priority).await
     }
 
     /// Ends the access of a user who lacks the required claims. It needs no rate limit, because it
@@ -157,10 +145,26 @@ impl HttpState {
         Ok(())
     }
 
-    async fn commit(&self, command: Command, priority: Priority) -> Result<Reply, RpcError> {
+    /// Commits a command, and waits until this node has applied it.
+    pub(super) async fn commit(&self, command: Command, priority: Priority) -> Result<(), RpcError> {
         self.state.cluster.check_in_service()?;
         let reply = Box::pin(self.state.node.propose(command, priority, COMMIT_TIMEOUT)).await;
-        reply.map_err(|error| self.state.cluster.unavailable(&error))
+        let position = match reply.map_err(|error| self.state.cluster.unavailable(&error))? {
+            Reply::Issued(issued) => issued.position,
+            Reply::Done(position) => position,
+            Reply::Refused(refusal) => return Err(refusal_error(refusal)),
+            _ => {
+                return Err(RpcError::internal(
+                    "internal error: unexpected reply to a sign-in",
+                ));
+            }
+        };
+        let _may_time_out = timeout(
+            COMMIT_TIMEOUT,
+            self.state.node.reader().wait_applied(position.log_index),
+        )
+        .await;
+        Ok(())
     }
 
     /// Records a failed sign-in in the audit log.
@@ -168,9 +172,4 @@ impl HttpState {
         let by = Principal::cluster_wide(format!("issuer/{}", issuer.name()));
         self.state.admission.failures.record(by, "sign-in", reason);
     }
-}
-
-/// Returns the key of a client's share. The issuer takes the place of the organization.
-fn quota_key(issuer: &TrustedIssuer, client: &str) -> QuotaKey {
-    QuotaKey::new(Some(issuer.name()), &format!("{client} at {}", issuer.name()))
 }

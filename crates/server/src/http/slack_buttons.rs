@@ -22,7 +22,7 @@ use haltgate_protocol::proto::haltgate::admin::v1::ApprovalDecision::{Approve, R
 use haltgate_protocol::{Code, RpcError};
 
 use crate::config::ConfigError;
-use crate::http::state::{HttpState, NO_CALLER};
+use crate::http::state::{self, HttpState};
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::tls::{check_owner_only, unix_now};
 
@@ -66,8 +66,9 @@ pub fn routes(http: &Arc<HttpState>, rpc_client: RpcClient) -> Router {
 /// Handles a button click. Slack waits only three seconds for the response, so the decision runs in
 /// the background and reports its result in Slack.
 async fn handle_click(State((http, rpc_client)): State<SlackState>, request: Request) -> Response {
-    let Some(connection) = request.extensions().get::<Arc<Caller>>().cloned() else {
-        return Problem(RpcError::internal(NO_CALLER)).into_response();
+    let connection = match state::connection(request.extensions()) {
+        Ok(connection) => Arc::clone(connection),
+        Err(error) => return Problem(error).into_response(),
     };
     let (parts, body) = http.limit_body(request, Arc::clone(&connection)).into_parts();
     let body = to_bytes(body, PAYLOAD_BYTES_MAX).await.unwrap_or_default();

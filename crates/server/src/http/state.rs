@@ -1,14 +1,18 @@
 //! The state that the HTTP API, the console and the Slack endpoint share.
 
-use std::sync::Arc;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::extract::Request;
+use axum::http::Extensions;
+use axum::http::request::Parts;
 use haltgate_decision::{CredentialId, Digest};
-use haltgate_limits::{QuotaKey, QuotaPool};
+use haltgate_limits::QuotaPool;
 use haltgate_protocol::RpcError;
 use haltgate_state_machine::query;
-use haltgate_state_machine::row::Credential;
+use haltgate_state_machine::row::{Credential, Fault};
+use haltgate_store::StateView;
 use tokio::runtime::Handle;
 use tonic::body::Body;
 
@@ -29,11 +33,16 @@ const CONCURRENT_SIGN_INS_MAX: usize = 64;
 /// The number of tokens that stay cached, which is one for each connection by default.
 const CACHED_TOKENS: usize = 20_000;
 
-/// The error message for a request without a [`Caller`], which the listener always attaches.
-pub const NO_CALLER: &str = "internal error: the request has no connection information";
+/// Returns the client of a request's connection, which the listener always attaches.
+pub fn connection(extensions: &Extensions) -> Result<&Arc<Caller>, RpcError> {
+    let missing = || RpcError::internal("internal error: the request has no connection information");
+    extensions.get().ok_or_else(missing)
+}
 
 /// The server state and the limits that apply only to HTTP requests.
 pub struct HttpState {
+    /// This state itself, for the tasks that outlive a request.
+    pub this: Weak<Self>,
     pub state: Arc<ServerState>,
     /// The main runtime, on which the requests of users run so that they do not wait behind agents.
     pub user_runtime: Handle,
@@ -42,8 +51,6 @@ pub struct HttpState {
     pub issuers: Arc<Issuers>,
     /// Limits the number of sign-ins that wait for an issuer.
     pub sign_ins: Arc<QuotaPool>,
-    /// The users who have received refresh tokens from this node.
-    pub refreshing_users: RefreshingUsers,
     /// The verified JWTs, by their digest.
     pub workload_tokens: BoundedMap<Digest, Arc<WorkloadToken>>,
     /// The memory for incomplete request bodies.
@@ -52,18 +59,18 @@ pub struct HttpState {
 
 impl HttpState {
     /// Creates the state. This must be called on the main runtime.
-    pub fn new(state: Arc<ServerState>) -> Result<Self, ConfigError> {
+    pub fn new(state: Arc<ServerState>) -> Result<Arc<Self>, ConfigError> {
         let connections = Connections::new(&state.config.issuer_connections)?;
-        Ok(Self {
-            issuers: Issuers::start(state.cluster.clone(), connections),
+        Ok(Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            issuers: Issuers::start(state.cluster.clone(), connections, &state.config.node.data_dir),
             sign_ins: state.admission.pools.create("logins", CONCURRENT_SIGN_INS_MAX),
-            refreshing_users: RefreshingUsers(BoundedMap::new(CACHED_TOKENS)),
             workload_tokens: BoundedMap::new(CACHED_TOKENS),
             user_runtime: Handle::current(),
             queues: FairQueues::new(),
             body_quota: state.admission.pools.create("request_memory", INCOMING_BYTES_MAX),
             state,
-        })
+        }))
     }
 
     /// Renders a console page on the main runtime instead of the agent runtime. A user who is
@@ -107,57 +114,53 @@ impl HttpState {
         read.map_err(|error| self.state.cluster.unavailable(&error))
     }
 
-    /// Looks up an API key or a console session. A new one may not be applied on this node yet, so a
-    /// local miss is followed by a rate-limited linearizable read.
+    /// Looks up a valid API key or console session.
     pub async fn credential(
         &self,
         connection: &Caller,
         id: &CredentialId,
     ) -> Result<Option<Credential>, RpcError> {
-        let local = query::credential(&self.state.node.reader().cached(), id);
-        if let Some(local) = local.map_err(storage_error)? {
-            return Ok(Some(local));
+        match query::credential(&self.state.node.reader().cached(), id).map_err(storage_error)? {
+            None => self.find(connection, |view| query::credential(view, id)).await,
+            found => Ok(found),
+        }
+    }
+
+    /// Looks up a row that a client has named. A new one may not be applied on this node yet, so a
+    /// local miss is followed by a rate-limited linearizable read.
+    pub async fn find<T: Send>(
+        &self,
+        connection: &Caller,
+        lookup: impl Fn(&StateView<'_>) -> Result<Option<T>, Fault> + Send + Sync,
+    ) -> Result<Option<T>, RpcError> {
+        if let Some(found) = self.state.cluster.read_local(&lookup)? {
+            return Ok(Some(found));
         }
         self.state.limits.check_unknown_credential(connection)?;
-        let read = Box::pin(
-            self.state
-                .node
-                .read(LOOKUP_TIMEOUT, |view| query::credential(view, id)),
-        )
-        .await;
+        let read = Box::pin(self.state.node.read(LOOKUP_TIMEOUT, &lookup)).await;
         read.map_err(|error| self.state.cluster.unavailable(&error))?
             .map_err(RpcError::unavailable)
     }
-}
 
-/// The share of the sign-in permits that each unused refresh token gives access to.
-pub struct RefreshingUsers(BoundedMap<Digest, QuotaKey>);
-
-impl RefreshingUsers {
-    pub fn insert(&self, issuer: &str, token: &str, share: QuotaKey) {
-        self.0.insert(Self::digest(issuer, token), share);
-    }
-
-    /// Returns the share and forgets the token, so that a refused token cannot occupy it again.
-    pub fn take(&self, issuer: &str, token: &str) -> Option<QuotaKey> {
-        self.0.remove(&Self::digest(issuer, token))
-    }
-
-    fn digest(issuer: &str, token: &str) -> Digest {
-        Digest::sha256(format!("{issuer} {token}").as_bytes())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{BoundedMap, QuotaKey, RefreshingUsers};
-
-    #[test]
-    fn refresh_token_gives_its_share_once_and_only_at_its_issuer() {
-        let (users, share) = (RefreshingUsers(BoundedMap::new(8)), QuotaKey::new(None, "ada"));
-        users.insert("company", "token", share.clone());
-        assert_eq!(users.take("other", "token"), None);
-        assert_eq!(users.take("company", "token"), Some(share));
-        assert_eq!(users.take("company", "token"), None);
+    /// Returns the address of the client behind the trusted reverse proxies. Each proxy appends the
+    /// address that it saw to `X-Forwarded-For`, so the entries before those can be forged.
+    pub fn client_address(&self, request: &Parts) -> Result<IpAddr, RpcError> {
+        let lines = request.headers.get_all("x-forwarded-for").iter();
+        let mut hops = lines
+            .flat_map(|line| line.to_str().unwrap_or_default().split(','))
+            .rev();
+        let mut address = connection(&request.extensions)?.address.to_canonical();
+        while self
+            .state
+            .config
+            .console
+            .trusted_proxies
+            .iter()
+            .any(|network| network.contains(&address))
+            && let Some(Ok(previous)) = hops.next().map(|hop| hop.trim().parse::<IpAddr>())
+        {
+            address = previous.to_canonical();
+        }
+        Ok(address)
     }
 }

@@ -42,7 +42,7 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::grpc::subscription::{LIVENESS_INTERVAL, stopping};
-use crate::http::state::{HttpState, NO_CALLER};
+use crate::http::state::{self, HttpState};
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::request_body::{INCOMING_BYTES_MAX, MESSAGE_TIMEOUT};
 use crate::net::connection::{self, UpgradeSlot};
@@ -99,12 +99,13 @@ async fn upgrade(
         let problem = Problem::from(ValidationError::new("Upgrade", reason));
         return Ok(([(SEC_WEBSOCKET_VERSION, "13")], problem).into_response());
     };
-    let transport_caller = request.extensions.insert(Arc::clone(&caller));
+    let transport_caller = Arc::clone(state::connection(&request.extensions)?);
+    request.extensions.insert(Arc::clone(&caller));
     let Ok(client) = CallerClient::from_request_parts(&mut request, &client).await;
     let connection = Connection {
         state: Arc::clone(&http.state),
         _stream_permit: admission.acquire(&admission.streams, &caller, 1)?,
-        transport_caller: transport_caller.ok_or_else(|| RpcError::internal(NO_CALLER))?,
+        transport_caller,
         caller,
         client,
     };

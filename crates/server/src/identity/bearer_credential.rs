@@ -1,8 +1,8 @@
 //! Bearer credentials for callers that have no client certificate.
 //!
-//! Agents use an API key of the form `hg_<id>_<secret>`. The fixed prefix lets secret scanners find
-//! leaked keys. Browsers use a console token, which is stored in a cookie. The cluster stores only
-//! the SHA-256 digest of each secret.
+//! An API key has the form `hg_<id>_<secret>`, and a saved login `hg_login_<id>_<secret>`. The fixed
+//! prefix lets secret scanners find both. Browsers use a console token, which is stored in a cookie.
+//! The cluster stores only the SHA-256 digest of each secret.
 
 use std::fmt;
 
@@ -10,8 +10,6 @@ use haltgate_cluster::{Entropy as _, SystemEntropy};
 use haltgate_decision::{CredentialId, Digest};
 
 const PREFIX: &str = "hg_";
-/// The prefix of a service token. It extends that of API keys, so one scanner rule finds both.
-pub const TOKEN_PREFIX: &str = "hg_svc_";
 /// The prefix of a login token.
 pub const LOGIN_PREFIX: &str = "hg_login_";
 const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
@@ -23,8 +21,7 @@ const SECRET_LENGTH: usize = 43;
 /// Authentication compares the full digest.
 const CONSOLE_SESSION_ID_LENGTH: usize = 32;
 
-/// An API key, including its secret. The secret is revealed only once, to the user who issues the
-/// key, and `Debug` omits it.
+/// An API key or a login token, including its secret, which `Debug` omits.
 #[derive(Debug)]
 pub struct ApiKey {
     pub id: CredentialId,
@@ -36,8 +33,8 @@ impl ApiKey {
         loop {
             // Parsing cannot fail, because every alphanumeric string of this length is a valid ID.
             // The loop runs once, and exists only to avoid an `unwrap`.
-            if let Ok(id) = CredentialId::parse(&random_base62(ID_LENGTH)) {
-                let secret = Secret(random_base62(SECRET_LENGTH));
+            if let Ok(id) = CredentialId::parse(&random_text(BASE62, ID_LENGTH)) {
+                let secret = Secret(random_text(BASE62, SECRET_LENGTH));
                 return Self { id, secret };
             }
         }
@@ -45,7 +42,10 @@ impl ApiKey {
 
     /// Parses a key that a caller presented. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
-        let (id, secret) = text.strip_prefix(PREFIX)?.split_once('_')?;
+        let (id, secret) = text
+            .strip_prefix(LOGIN_PREFIX)
+            .or(text.strip_prefix(PREFIX))?
+            .split_once('_')?;
         Some(Self {
             id: CredentialId::parse(id).ok()?,
             secret: Secret::parse(secret)?,
@@ -69,41 +69,15 @@ impl ApiKey {
     pub fn digest(&self) -> Digest {
         Digest::sha256(self.secret.0.as_bytes())
     }
-}
 
-/// A service token, including its secret.
-pub type ServiceToken = PrefixedToken<false>;
-/// The token of a login, including its secret.
-pub type LoginToken = PrefixedToken<true>;
-
-/// A token for the admin API. It has the form of an API key with a different prefix.
-#[derive(Debug)]
-pub struct PrefixedToken<const IS_LOGIN: bool>(ApiKey);
-
-impl<const IS_LOGIN: bool> PrefixedToken<IS_LOGIN> {
-    const PREFIX: &'static str = if IS_LOGIN { LOGIN_PREFIX } else { TOKEN_PREFIX };
-
-    pub fn generate() -> Self {
-        Self(ApiKey::generate())
+    /// Derives another secret. It cannot be computed from anything that the cluster stores.
+    pub fn derive(&self, purpose: &str) -> Digest {
+        Digest::sha256(format!("haltgate {purpose} v1\n{}", self.secret.0).as_bytes())
     }
 
-    /// Parses a token that a caller presented. Returns `None` if it is malformed.
-    pub fn parse(text: &str) -> Option<Self> {
-        ApiKey::parse(&format!("{PREFIX}{}", text.strip_prefix(Self::PREFIX)?)).map(Self)
-    }
-
-    pub fn id(&self) -> &CredentialId {
-        &self.0.id
-    }
-
-    /// Returns the complete token, including the secret.
-    pub fn expose(&self) -> String {
-        self.0.expose().replacen(PREFIX, Self::PREFIX, 1)
-    }
-
-    /// Returns the digest of the secret, which is the form that the cluster stores.
-    pub fn digest(&self) -> Digest {
-        self.0.digest()
+    /// Returns the complete token of a login, including the secret.
+    pub fn expose_login(&self) -> String {
+        self.expose().replacen(PREFIX, LOGIN_PREFIX, 1)
     }
 }
 
@@ -119,7 +93,7 @@ impl ConsoleToken {
     pub fn generate() -> Self {
         loop {
             // Parsing cannot fail here either, so this loop also runs once.
-            if let Some(token) = Self::parse(&random_base62(SECRET_LENGTH)) {
+            if let Some(token) = Self::parse(&random_text(BASE62, SECRET_LENGTH)) {
                 return token;
             }
         }
@@ -165,16 +139,17 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Returns `count` uniformly random base62 characters.
-fn random_base62(count: usize) -> String {
+/// Returns `count` uniformly random characters of an ASCII alphabet.
+pub fn random_text(alphabet: &[u8], count: usize) -> String {
     let mut text = String::with_capacity(count);
     while text.len() < count {
         let mut random = [0; 64];
         SystemEntropy.fill(&mut random);
-        // Rejection sampling avoids modulo bias: 248 is the largest multiple of 62 in a byte.
-        let unbiased = random.iter().filter(|byte| **byte < 248);
-        let to_char = |byte: &u8| BASE62.get(usize::from(byte % 62)).copied().map(char::from);
-        text.extend(unbiased.filter_map(to_char).take(count - text.len()));
+        // Rejection sampling avoids modulo bias. No alphabet has more than 64 characters.
+        let chosen = random
+            .iter()
+            .filter_map(|byte| alphabet.get(usize::from(byte % 64)));
+        text.extend(chosen.copied().map(char::from).take(count - text.len()));
     }
     text
 }

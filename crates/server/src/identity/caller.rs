@@ -25,7 +25,7 @@ pub struct Caller {
     /// The key under which the caller's use of shared resources is counted.
     pub quota_key: QuotaKey,
     pub credential: PresentedCredential,
-    /// All identifiers by which the caller can be revoked: its identity path and, for a
+    /// All identifiers by which the caller can be revoked: those of its identity and, for a
     /// certificate, the serial number and the public key hash.
     pub revocation_keys: Vec<String>,
     /// The identity of the LLM proxy through which the caller presented its API key.
@@ -54,10 +54,10 @@ pub enum PresentedCredential {
     /// The credential of a delegated session and its stored form. The caller's `identity` is that
     /// of the agent that delegated, so only its principal shows which sessions it may use.
     Delegation(CredentialId, Box<Credential>),
-    /// A service token and its stored form. The caller's `identity` has the token's role and
-    /// organization and the issuer's user name.
-    Token(CredentialId, Box<Credential>),
-    /// The token of a login, which is checked like an API key.
+    /// A service key and its stored form. The caller's `identity` has the key's role and
+    /// organization, and the user name of its issuer.
+    ServiceKey(CredentialId, Box<Credential>),
+    /// A saved login, which is checked like an API key.
     Login(CredentialId),
     /// A console session or login link, which is checked like an API key.
     Console(CredentialId),
@@ -96,13 +96,13 @@ impl WorkloadToken {
 }
 
 impl Caller {
-    /// Creates an authenticated caller whose only revocation key is its identity path.
+    /// Creates an authenticated caller that has only the revocation keys of its identity.
     pub fn new(identity: Identity, address: IpAddr, credential: PresentedCredential) -> Self {
         Self {
             address,
             quota_key: quota_key::for_identity(&identity),
             credential,
-            revocation_keys: vec![identity.to_string()],
+            revocation_keys: identity.revocation_keys(),
             identity: Ok(identity),
             roles: Vec::new(),
             proxy: None,

@@ -60,9 +60,17 @@ pub enum FetchError {
     Secret,
 }
 
+impl FetchError {
+    /// Returns whether the issuer has refused a grant for good. Glewlwyd does not name the error.
+    pub fn is_invalid_grant(&self) -> bool {
+        matches!(self, Self::Rejected { status, error, .. } if error.starts_with("invalid_grant") || (*status == 400 && error.is_empty()))
+    }
+}
+
 #[derive(Deserialize, Default)]
 struct ErrorResponse {
     error: String,
+    error_description: Option<String>,
 }
 
 impl Connections {
@@ -109,7 +117,7 @@ impl Connections {
     ) -> Result<T, FetchError> {
         let mut request =
             Request::post(endpoint).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
-        let (mut fields, client_id) = (fields.to_vec(), ("client_id", issuer.audience.as_str()));
+        let mut fields = fields.to_vec();
         // Another tenant under the same prefix could name its own endpoint to obtain the secret.
         let is_listed = self
             .find(&issuer.url)
@@ -121,8 +129,8 @@ impl Connections {
                 header::AUTHORIZATION,
                 format!("Basic {}", Base64::encode_string(pair.as_bytes())),
             );
-        } else if !fields.contains(&client_id) {
-            fields.push(client_id);
+        } else {
+            fields.push(("client_id", &issuer.audience));
         }
         let form = Serializer::new(String::new()).extend_pairs(fields).finish();
         self.send(endpoint, request, form).await
@@ -153,7 +161,11 @@ impl Connections {
             other => failed(other.to_string()),
         })?;
         if response.status() != StatusCode::OK {
-            let ErrorResponse { error } = serde_json::from_slice(response.body()).unwrap_or_default();
+            let ErrorResponse {
+                error,
+                error_description,
+            } = serde_json::from_slice(response.body()).unwrap_or_default();
+            let error = Vec::from_iter([error].into_iter().chain(error_description)).join(": ");
             let (status, error) = (response.status().as_u16(), sanitize(&error));
             return Err(FetchError::Rejected { host, status, error });
         }

@@ -4,13 +4,14 @@
 //! known key never waits for the issuer. A failed fetch keeps the cached keys. A successful fetch
 //! withdraws the keys that it lacks, which also invalidates the tokens that they have verified.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use haltgate_state_machine::row::issuer::Issuer;
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -64,14 +65,14 @@ pub struct Discovery {
     issuer: String,
     jwks_uri: String,
     pub authorization_endpoint: Option<String>,
-    pub device_authorization_endpoint: Option<String>,
+    pub scopes_supported: Option<Vec<String>>,
     pub token_endpoint: Option<String>,
     pub userinfo_endpoint: Option<String>,
 }
 
 /// A JWK set whose keys are parsed individually, so that an unknown key type does not invalidate
 /// the others.
-#[derive(Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct RawKeySet {
     keys: Vec<Value>,
 }
@@ -79,25 +80,38 @@ struct RawKeySet {
 type Fetched = Result<(Discovery, RawKeySet), FetchError>;
 
 impl KeyCache {
-    /// Starts to fetch an issuer's keys.
-    pub fn start(connections: Arc<Connections>, issuer: Arc<Issuer>) -> Self {
-        Self::with_source(move || {
-            let (connections, issuer) = (Arc::clone(&connections), Arc::clone(&issuer));
+    /// Starts to fetch an issuer's keys. They are saved in `file`, so that a node that restarts during
+    /// the issuer's outage still has them.
+    pub fn start(connections: Arc<Connections>, issuer: Arc<Issuer>, file: PathBuf) -> Self {
+        let saved = std::fs::read(&file)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        Self::with_source(saved.unwrap_or_default(), move || {
+            let (connections, issuer, file) = (Arc::clone(&connections), Arc::clone(&issuer), file.clone());
             async move {
-                fetch(&connections, &issuer).await.inspect_err(|error| {
+                let fetched = fetch(&connections, &issuer).await.inspect_err(|error| {
                     tracing::warn!(url = %issuer.url, %error, "cannot fetch an issuer's keys; cached keys remain valid");
-                })
+                })?;
+                if let Err(error) =
+                    tokio::fs::write(&file, serde_json::to_vec(&fetched.1).unwrap_or_default()).await
+                {
+                    tracing::warn!(%error, "cannot save an issuer's keys");
+                }
+                Ok(fetched)
             }
         })
     }
 
     fn with_source<F: Future<Output = Fetched> + Send + 'static>(
+        saved: RawKeySet,
         mut source: impl FnMut() -> F + Send + 'static,
     ) -> Self {
-        let (state, mut changes) = watch::channel(State {
+        let mut initial = State {
             is_fetching: true,
             ..State::default()
-        });
+        };
+        initial.set_keys(saved);
+        let (state, mut changes) = watch::channel(initial);
         let shared = state.clone();
         let task = tokio::spawn(async move {
             loop {
@@ -194,8 +208,13 @@ impl State {
 
     fn finish_fetch(&mut self, fetched: Fetched) {
         (self.is_fetching, self.error) = (false, fetched.as_ref().err().cloned());
-        let Ok((discovery, set)) = fetched else { return };
-        self.discovery = Some(Arc::new(discovery));
+        if let Ok((discovery, set)) = fetched {
+            self.discovery = Some(Arc::new(discovery));
+            self.set_keys(set);
+        }
+    }
+
+    fn set_keys(&mut self, set: RawKeySet) {
         let mut previous = std::mem::take(&mut self.keys);
         let parsed = set
             .keys
@@ -257,7 +276,7 @@ mod tests {
     fn start(key_id: Option<&'static str>) -> (KeyCache, Arc<Mutex<Source>>) {
         let source = Arc::new(Mutex::new(Source { key_id, fetches: 0 }));
         let shared = Arc::clone(&source);
-        let cache = KeyCache::with_source(move || {
+        let cache = KeyCache::with_source(RawKeySet::default(), move || {
             shared.lock().fetches += 1;
             respond(shared.lock().key_id)
         });

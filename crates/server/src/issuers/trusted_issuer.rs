@@ -1,22 +1,22 @@
 //! Authenticates a workload or a person with one issuer.
 
+use std::path::Path;
 use std::sync::Arc;
 
+use base64ct::{Base64UrlUnpadded, Encoding as _};
+use form_urlencoded::Serializer;
 use haltgate_cluster::{Clock as _, SystemClock};
-use haltgate_decision::DurationNs;
+use haltgate_decision::{Digest, DurationNs};
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::issuer::{Issuer, IssuerRef};
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::identity::caller::WorkloadToken;
 use crate::issuers::claims::{self, ClaimError, Person};
-use crate::issuers::connections::{Connections, FetchError};
+use crate::issuers::connections::{Connections, FetchError, host};
 use crate::issuers::jwt::{self, Claims, JwtError, UnverifiedJwt};
 use crate::issuers::key_cache::{KeyCache, SigningKey};
 
-/// The `grant_type` of the device flow (RFC 8628).
-pub const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
 /// The longest remaining lifetime of a workload's token. A workload can often choose the lifetime,
 /// and a single token cannot be revoked. Some clouds issue tokens for slightly more than a day.
 const LIFETIME_MAX: DurationNs = DurationNs::from_secs(48 * 3_600);
@@ -39,7 +39,6 @@ pub enum Grant<'a> {
         redirect_uri: &'a str,
         nonce: &'a str,
     },
-    Device(&'a str),
     Refresh(&'a str),
 }
 
@@ -71,8 +70,15 @@ pub enum TokenError {
 }
 
 impl TrustedIssuer {
-    /// Creates an issuer. It reuses the keys of a `known` one that fetches the same URLs.
-    pub fn new(id: IssuerRef, settings: Issuer, connections: &Arc<Connections>, known: &[Self]) -> Self {
+    /// Creates an issuer. It reuses the keys of a `known` one that fetches the same URLs. `known`
+    /// is `None` when the node starts, and the keys then come from the file that it saved in `dir`.
+    pub fn new(
+        id: IssuerRef,
+        settings: Issuer,
+        connections: &Arc<Connections>,
+        known: Option<&[Self]>,
+        dir: &Path,
+    ) -> Self {
         let settings = Arc::new(settings);
         let source = |issuer: &Issuer| {
             (
@@ -82,10 +88,25 @@ impl TrustedIssuer {
             )
         };
         // A cache must stay with its issuer, because verified tokens rely on it to withdraw keys.
-        let previous = known.iter().find(|old| old.id.name == id.name);
+        let previous = known
+            .unwrap_or_default()
+            .iter()
+            .find(|old| old.id.name == id.name);
         let keys = match previous.filter(|old| source(&old.settings) == source(&settings)) {
             Some(old) => Arc::clone(&old.keys),
-            None => Arc::new(KeyCache::start(Arc::clone(connections), Arc::clone(&settings))),
+            None => {
+                let name = Digest::sha256(format!("{} {:?}", id.name, source(&settings)).as_bytes());
+                let file = dir.join(format!("issuer-keys-{name}.json"));
+                // An admin may have recreated the issuer because its key has leaked.
+                if known.is_some() {
+                    let _may_not_exist = std::fs::remove_file(&file);
+                }
+                Arc::new(KeyCache::start(
+                    Arc::clone(connections),
+                    Arc::clone(&settings),
+                    file,
+                ))
+            }
         };
         Self {
             id,
@@ -116,12 +137,14 @@ impl TrustedIssuer {
         self.id.name.as_str()
     }
 
-    /// Returns the OAuth scopes of a login issuer, separated by spaces.
-    pub fn scopes(&self) -> &str {
-        self.settings
+    /// Returns the time between the refreshes of a login that is in use.
+    pub fn refresh_interval(&self) -> DurationNs {
+        let interval = self
+            .settings
             .login
             .as_ref()
-            .map_or("", |login| login.scopes.as_str())
+            .map_or(0, |login| login.sign_in_interval.secs());
+        DurationNs::from_secs((interval / 2).clamp(1, 3_600))
     }
 
     /// Verifies a workload's token, which may have expired up to `grace` ago.
@@ -148,30 +171,57 @@ impl TrustedIssuer {
     }
 
     /// Returns the URL at which a browser starts to sign in.
-    pub async fn authorization_endpoint(&self) -> Result<String, FetchError> {
-        let endpoint = self.keys.discovery().await?.authorization_endpoint.clone();
-        let is_web = |url: &String| {
+    pub async fn authorization_url(
+        &self,
+        challenge: &Digest,
+        wants_refresh_token: bool,
+        parameters: &[(&str, String)],
+    ) -> Result<String, FetchError> {
+        const OFFLINE: &str = "offline_access";
+        let discovery = self.keys.discovery().await?;
+        let is_web = |url: &&String| {
             url.starts_with("https://")
                 || (url.starts_with("http://") && self.settings.url.starts_with("http://"))
         };
-        endpoint
-            .filter(is_web)
-            .ok_or(FetchError::NoEndpoint("authorization_endpoint"))
-    }
-
-    /// Starts the device flow and returns the issuer's response.
-    pub async fn start_device_flow(&self) -> Result<Value, FetchError> {
-        let endpoint = self.keys.discovery().await?.device_authorization_endpoint.clone();
-        let endpoint = endpoint.ok_or(FetchError::NoEndpoint("device_authorization_endpoint"))?;
-        let fields = [
-            ("client_id", self.settings.audience.as_str()),
-            ("scope", self.scopes()),
-        ];
-        let response: Value = self.connections.post(&self.settings, &endpoint, &fields).await?;
-        match response.get("device_code") {
-            Some(_) => Ok(response),
-            None => Err(FetchError::Malformed(self.settings.url.clone())),
-        }
+        let endpoint = discovery.authorization_endpoint.as_ref().filter(is_web);
+        let endpoint = endpoint.ok_or(FetchError::NoEndpoint("authorization_endpoint"))?;
+        // An issuer may refuse a scope that it does not know.
+        let has_offline = discovery
+            .scopes_supported
+            .as_ref()
+            .is_none_or(|all| all.iter().any(|scope| scope == OFFLINE));
+        let scopes = self
+            .settings
+            .login
+            .iter()
+            .flat_map(|login| login.scopes.split(' '));
+        let scopes =
+            Vec::from_iter(scopes.filter(|scope| *scope != OFFLINE || (wants_refresh_token && has_offline)));
+        let consent: &[(&str, &str)] = match host(endpoint) {
+            // Google has a parameter instead of the scope.
+            "accounts.google.com" if wants_refresh_token => {
+                &[("access_type", "offline"), ("prompt", "consent")]
+            }
+            // Microsoft Entra would refuse the users for whom only an administrator may consent.
+            "login.microsoftonline.com" => &[],
+            // See OpenID Connect Core, section 11.
+            _ if scopes.contains(&OFFLINE) => &[("prompt", "consent")],
+            _ => &[],
+        };
+        let query = Serializer::new(String::new())
+            .append_pair("response_type", "code")
+            .append_pair("client_id", &self.settings.audience)
+            .append_pair("scope", &scopes.join(" "))
+            .append_pair(
+                "code_challenge",
+                &Base64UrlUnpadded::encode_string(challenge.as_bytes()),
+            )
+            .append_pair("code_challenge_method", "S256")
+            .extend_pairs(parameters)
+            .extend_pairs(consent)
+            .finish();
+        let separator = if endpoint.contains('?') { '&' } else { '?' };
+        Ok(format!("{endpoint}{separator}{query}"))
     }
 
     /// Presents a grant at the token endpoint.
@@ -190,7 +240,6 @@ impl TrustedIssuer {
                 ("code_verifier", verifier),
                 ("redirect_uri", redirect_uri),
             ],
-            Grant::Device(code) => vec![("grant_type", DEVICE_GRANT), ("device_code", code)],
             Grant::Refresh(token) => vec![("grant_type", "refresh_token"), ("refresh_token", token)],
         };
         self.connections.post(&self.settings, &endpoint, &fields).await
@@ -206,7 +255,7 @@ impl TrustedIssuer {
                     .await?;
                 let nonce = match grant {
                     Grant::Code { nonce, .. } => Some(nonce),
-                    Grant::Device(_) | Grant::Refresh(_) => None,
+                    Grant::Refresh(_) => None,
                 };
                 jwt::check_id_token(&verified, &self.settings.audience, nonce)?;
                 sources.push(verified);

@@ -64,11 +64,6 @@ impl<K: Hash + Eq, V: Clone> BoundedMap<K, V> {
         Some(known.entry(key, value).clone())
     }
 
-    pub fn remove(&self, key: &K) -> Option<V> {
-        let mut known = self.0.lock();
-        known.young.remove(key).or_else(|| known.old.remove(key))
-    }
-
     pub fn insert(&self, key: K, value: V) {
         let initial = value.clone();
         *self.0.lock().entry(key, initial) = value;
@@ -151,6 +146,20 @@ impl<K: Hash + Eq> RateLimiter<K> {
             refill_time(bucket.tokens, rate)
         })
         .unwrap_or_default()
+    }
+
+    /// Takes `tokens` tokens unless the key is more than `burst` ahead of the rate, in which case it
+    /// returns the time to wait.
+    pub fn take_ahead(&self, key: K, tokens: usize, burst: Duration) -> Result<(), Duration>
+    where
+        K: Clone,
+    {
+        let now = Instant::now();
+        if let Some(wait) = self.debt(key.clone(), now).checked_sub(burst) {
+            return Err(wait);
+        }
+        self.spend(key, tokens, now);
+        Ok(())
     }
 
     /// Returns the time until an overdrawn bucket has refilled to zero.

@@ -352,7 +352,11 @@ async fn handshake(
             Vec::new(),
         ),
     };
-    revocation_keys.extend(identity.as_ref().ok().map(ToString::to_string));
+    revocation_keys.extend(
+        identity
+            .iter()
+            .flat_map(haltgate_decision::identity::Identity::revocation_keys),
+    );
     let caller = Arc::new(Caller {
         roles: Vec::new(),
         proxy: None,

@@ -6,16 +6,13 @@
 use haltgate_pipeline::proposal::Proposal;
 use haltgate_state_machine::command::{AbortCall, ChangeChannel, ForgetAnswer, ReconcileCall};
 use haltgate_state_machine::command::{
-    ChangeBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport, EndConsole,
-    EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
-    PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn, ResetLatch, RetireKey,
-    RevealSecrets, RevokeCredential, RevokeToken, SetIssuer, SetPriceTable, SetRevocation, ViewArguments,
+    ChangeBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport, EndSession, Engage,
+    EraseArguments, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register,
+    Release, RenewHolds, RequireCheckIn, ResetLatch, RetireKey, RevealSecrets, RevokeCredential, SetIssuer,
+    SetPriceTable, SetRevocation, SignOut, ViewArguments,
 };
-use haltgate_state_machine::command::{IssuePersonalKey, SignOut};
 
-use crate::auth::rbac::{
-    Target, budget_write_target, guard_write_target, holder_target, organization_target, scope_target,
-};
+use crate::auth::rbac::{Target, budget_write_target, guard_write_target, organization_target, scope_target};
 
 /// A proposal that is subject to role-based access control.
 pub trait TargetedProposal: Proposal {
@@ -64,16 +61,10 @@ targets! {
     SetIssuer        => |_| Target::Cluster;
     SetPriceTable    => |_| Target::Cluster;
     SetRevocation    => |_| Target::CheckedLater;
-    IssueCredential  => |command| holder_target(&command.holder);
-    IssuePersonalKey => |_| Target::CheckedLater;
+    IssueCredential  => |_| Target::CheckedLater;
     SignOut          => |_| Target::CheckedLater;
-    IssueToken       => |_| Target::CheckedLater;
-    RevokeToken      => |_| Target::CheckedLater;
     RevokeCredential => |_| Target::CheckedLater;
     OpenConsole      => |_| Target::CheckedLater;
-    // Users may always end their own console sessions. The state machine checks access to those of
-    // other users.
-    EndConsole       => |_| Target::CheckedLater;
     RevealSecrets    => |_| Target::CheckedLater;
     ViewArguments    => |_| Target::CheckedLater;
     EraseArguments   => |command| scope_target(&command.scope);

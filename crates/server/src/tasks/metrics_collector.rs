@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use haltgate_cluster::Node;
-use haltgate_decision::{CredentialId, DurationNs, HaltMode, Timestamp};
+use haltgate_decision::{DurationNs, HaltMode, Timestamp};
 use haltgate_state_machine::Event;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::query::{self, Page};
@@ -179,12 +179,10 @@ fn collect_storage(node: &Node, metrics: &Metrics) {
 
 /// Counts console sessions, excluding unused login links.
 fn collect_console(view: &StateView<'_>, metrics: &Metrics) -> Result<(), Fault> {
-    // These two keys enclose the index entries of all users.
-    let [first, last] =
-        [String::new(), char::MAX.to_string()].map(|user| Key::ConsoleIndex(user, CredentialId::below_all()));
+    let (first, last) = haltgate_state_machine::row::key::login_index_range(None);
     let mut found = Vec::new();
     for (key, _) in view.scan(&first, &last, MAX_SCANNED_ROWS)? {
-        if let Key::ConsoleIndex(_, id) = key {
+        if let Key::LoginIndex(_, id) = key {
             found.extend(query::credential(view, &id)?.and_then(|row| row.console));
         }
     }

@@ -63,6 +63,7 @@ pub(crate) fn scope_balance(
         Some((amount, mode, path.guard_with_budget(kind).map(GuardScope::owner)))
     };
     let limit = match &scope {
+        ScopeId::User(..) => None,
         ScopeId::Session(id) => {
             let is_delegated = path
                 .guards()
@@ -196,6 +197,6 @@ fn limits_scope(budget: &Budget, scope: &ScopeId) -> bool {
             ScopeId::Agent(..) => {
                 attributes.peek().is_some() && attributes.all(|attribute| *attribute == Attribute::Agent)
             }
-            ScopeId::Session(_) | ScopeId::Guard(..) => false,
+            ScopeId::Session(_) | ScopeId::Guard(..) | ScopeId::User(..) => false,
         }
 }

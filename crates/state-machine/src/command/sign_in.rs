@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use haltgate_decision::{AgentId, AttributeValue, CredentialId, Digest, DurationNs, Keyword, OrganizationId};
+use haltgate_decision::{AgentId, AttributeValue, CredentialId, Digest, Keyword, OrganizationId};
 
 use super::Request;
 use crate::principal::{IssuerRef, Principal};
 use crate::row::issuer::Issuer;
+use crate::row::login::{LoginAnswer, LoginRequest, Refresh};
 
 haltgate_decision::stored! {
     /// Sets or deletes an issuer.
@@ -23,7 +24,7 @@ haltgate_decision::stored! {
         4 request: Request,
     }
 
-    /// Records that a node has verified a person's ID token, and creates a login or a console link.
+    /// Records that a node has verified a person's ID token, and creates or renews a login.
     pub struct SignIn {
         /// The issuer whose settings the node used.
         0 issuer: IssuerRef,
@@ -39,14 +40,39 @@ haltgate_decision::stored! {
         5 team: Option<AttributeValue>,
         /// The roles of the issuer's rules that the claims match.
         6 roles: BTreeSet<String>,
-        /// The ID of the new credential.
+        /// The ID of the login.
         7 id: CredentialId,
         /// The SHA-256 digest of its secret.
         8 secret: Digest,
-        /// Whether to create a console link instead of a login.
-        9 for_console: bool,
+        /// What happens to the login.
+        9 purpose: SignInPurpose,
         /// The tags that the claims map to.
         10 tags: BTreeMap<Keyword, AttributeValue>,
+        /// The login's new refresh token, which is encrypted.
+        11 refresh_token: Option<Vec<u8>>,
+        /// The code of the [`LoginRequest`] that this sign-in completes.
+        12 request: Option<String>,
+    }
+
+    /// The effect of a sign-in on its login.
+    #[derive(Copy)]
+    pub enum SignInPurpose {
+        /// Creates a console link.
+        0 Console,
+        /// Creates a saved login.
+        1 Login,
+        /// Extends a saved login after a refresh or a confirmation.
+        2 Renewal,
+    }
+
+    /// A step of a sign-in or of a refresh, before the issuer has vouched for the user.
+    pub enum UpdateLogin {
+        /// Stores a request under its code.
+        0 Request(String, Box<LoginRequest>),
+        /// Stores the first answer to the request with this code.
+        1 Answer(String, LoginAnswer),
+        /// Replaces a login's refresh state if it equals the first one. `None` ends the login.
+        2 SwapRefresh(CredentialId, Refresh, Option<Refresh>),
     }
 
     /// Records that a person's verified ID token no longer has the claims that the issuer requires.
@@ -57,25 +83,15 @@ haltgate_decision::stored! {
         1 subject: String,
     }
 
-    /// Issues a personal key.
-    pub struct IssuePersonalKey {
-        /// The user, who presented a login or a console session that derives from a sign-in.
-        0 by: Principal,
-        /// The ID of the new key.
-        1 id: CredentialId,
-        /// The SHA-256 digest of its secret.
-        2 secret: Digest,
-        /// The lifetime of the key.
-        3 valid_for: DurationNs,
-        /// A description of the key.
-        4 label: Option<String>,
-        /// The idempotency key.
-        5 request: Request,
-    }
-
-    /// Ends the login or console session that the caller presented.
+    /// Ends one or all logins of a user.
     pub struct SignOut {
         /// The authenticated caller.
         0 by: Principal,
+        /// The user whose logins end.
+        1 user: Principal,
+        /// The one login to end, or `None` to end all of them.
+        2 only: Option<CredentialId>,
+        /// The caller's reason, for the audit log.
+        3 reason: String,
     }
 }

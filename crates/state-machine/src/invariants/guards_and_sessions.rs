@@ -86,9 +86,14 @@ impl Check<'_> {
                 state.open = state.open.saturating_add(1);
             }
             state.add_evicted(session.evicted_until.is_some().into());
-            if session.own_trip().is_some() {
-                state.tripped = state.tripped.saturating_add(1);
-            }
+        }
+        for scope in session
+            .trip_scopes()
+            .into_iter()
+            .filter(|_| session.own_trip().is_some())
+        {
+            let state = self.scope_states.entry(scope).or_default();
+            state.tripped = state.tripped.saturating_add(1);
         }
         // The session counts toward its agent's membership in its guard and in every ancestor.
         for guard in session.guard_names() {

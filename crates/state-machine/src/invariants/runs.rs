@@ -148,12 +148,9 @@ impl<'a> Check<'a> {
                     PendingAction::Reinstatement(key.clone()),
                     revoked.reinstate_requested.is_some(),
                 ),
-                (Key::Credential(id), Row::Credential(credential)) if credential.token_access.is_some() => {
-                    (PendingAction::Token(id.clone()), true)
-                }
                 (Key::Credential(id), Row::Credential(credential)) => (
                     PendingAction::ConsoleSession(id.clone()),
-                    credential.console.is_some(),
+                    credential.console.is_some() && credential.user.is_none(),
                 ),
                 (Key::PendingAction(action), Row::Actor(actor)) => {
                     let exists = self.rows.contains_key(&subject(action));
@@ -200,6 +197,6 @@ fn subject(action: &PendingAction) -> Key {
         PendingAction::Issuer(name) => Key::IssuerProposal(name),
         PendingAction::Release(scope, _) => Key::Halt(scope),
         PendingAction::Reinstatement(key) => Key::Revoked(key),
-        PendingAction::ConsoleSession(id) | PendingAction::Token(id) => Key::Credential(id),
+        PendingAction::ConsoleSession(id) => Key::Credential(id),
     }
 }

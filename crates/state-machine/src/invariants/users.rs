@@ -31,30 +31,28 @@ impl Check<'_> {
             (Key::UserIndex(identity, id), _) => self
                 .find_user(id)
                 .is_some_and(|user| user.revocation_keys().contains(identity)),
-            (Key::UserCredentialIndex(_, id) | Key::PersonalKeyIndex(_, id), _) => {
-                exists(Key::Credential(id.clone()))
-            }
+            (Key::KeyIndex(.., id) | Key::LoginIndex(_, id), _) => exists(Key::Credential(id.clone())),
             (Key::Credential(id), Row::Credential(credential)) => {
+                if !credential.index_key(id).is_none_or(exists) {
+                    return false;
+                }
                 let Some(origin) = &credential.user else {
                     return true;
                 };
                 let Some(user) = self.find_user(&origin.member) else {
                     return false;
                 };
-                let holder = if origin.is_personal_key {
+                let holder = if credential.is_api_key() {
                     user.key_holder()
                 } else {
                     user.member()
                 };
                 credential.holder == holder
-                    && (origin.is_personal_key || origin.issuer.name == user.issuer.name)
+                    && (credential.is_api_key() || origin.issuer.name == user.issuer.name)
                     && !user
                         .identities
                         .iter()
                         .any(|identity| exists(Key::Revoked(identity.clone())))
-                    && credential.console.is_none() == exists(Key::UserCredentialIndex(user.id(), id.clone()))
-                    && origin.is_personal_key
-                        == exists(Key::PersonalKeyIndex(user.organization.clone(), id.clone()))
             }
             _ => true,
         }

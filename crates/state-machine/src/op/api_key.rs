@@ -1,131 +1,192 @@
-//! Issues and revokes API keys, which authenticate callers that have no client certificate.
+//! Issues and revokes [API keys](crate::row::credential).
+//!
+//! The identity of a service key contains its role, its issuer's user name and the service's name,
+//! as in `cluster/operator/ada:billing`. Two-person rules therefore count it as its issuer. It belongs
+//! to the organization or the cluster, so that a pager keeps working when that user leaves.
 
 use haltgate_audit::{Detail, Entry, Kind};
-use haltgate_decision::identity::{is_token, user_name};
-use haltgate_decision::{CredentialId, OrganizationId, SessionId};
+use haltgate_decision::SessionId;
+use haltgate_decision::identity::{SERVICE_SEPARATOR, is_service_key, parse_user, user_name};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{IssueCredential, RevokeCredential};
+use crate::command::{IssueCredential, Principal, RevokeCredential};
+use crate::owner::Owner;
 use crate::row::delegation::credential_id;
+use crate::row::key::key_index_range;
 use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
-    CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, CREDENTIALS_MAX, Credential, Fault, Key, Record, Requester,
-    Session, Timer,
+    CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, Credential, Fault, Read as _, Requester, Session, User,
 };
 use crate::session_tree;
-use crate::step::credential;
+use crate::step::{credential, revocation, user};
 
 /// Issues an API key.
 pub(crate) fn issue(ctx: &mut ApplyContext<'_>, command: &IssueCredential) -> ApplyResult {
-    let holder = &command.holder;
-    ctx.check_access(&command.by, holder.organization.as_ref(), || {
-        AccessError::ApiKeys(holder.name.clone())
-    })?;
-    // The organization under which the key is listed and revoked must match the holder's name.
-    let matches_name = |id: &OrganizationId| holder.name.starts_with(&format!("org/{id}/"));
-    let organization = holder.organization.clone().filter(matches_name);
-    // The holder must be an agent, or a proxy that may act as at least one agent.
-    let Some(organization) = organization.filter(|_| !holder.agents.is_empty()) else {
-        return Err(InvalidError::ApiKeyHolder.into());
+    let (by, id) = (&command.by, &command.id);
+    let expires_at = ctx.now().plus(command.valid_for);
+    let key = match &command.holder {
+        Some(holder) => Credential {
+            issued_by: by.name.clone(),
+            issued_with: by.revocation_keys().collect(),
+            shared_sessions: command.shared_sessions,
+            halts_only: command.halts_only,
+            ..Credential::new(
+                permitted_holder(ctx, command, holder)?,
+                command.secret,
+                ctx.now(),
+                expires_at,
+            )
+        },
+        None => match user::of_caller(ctx, by)?.filter(User::is_member) {
+            Some(user) => user::new_credential(ctx, &user, user.key_holder(), command.secret, expires_at),
+            None => return Err(ctx.permission_denied(by, AccessError::NotSignedIn)),
+        },
     };
     if !(CREDENTIAL_TTL_MIN..=CREDENTIAL_TTL_MAX).contains(&command.valid_for) {
         return Err(InvalidError::CredentialTtl.into());
     }
-    ctx.idempotent(Requester::identity(&command.by), &command.request, |ctx| {
-        create(ctx, command, organization)
+    ctx.idempotent(Requester::identity(by), &command.request, |ctx| {
+        let (organization, (group, limit)) = (key.holder.organization_name(), key.key_group());
+        let (first, last) = key_index_range(Some(&organization), Some(group));
+        if ctx.scan(&first, &last, limit)?.len() >= limit {
+            return Err(PreconditionError::TooManyApiKeys(key.owner(), limit).into());
+        }
+        credential::check_unused(ctx, id)?;
+        let sequence = ctx.record(Entry {
+            organization_id: organization,
+            attribution: key.holder.attribution().to_text(),
+            detail: Detail::ApiKeyIssued {
+                id: id.to_string(),
+                holder: key.holder.name.clone(),
+                expires_at,
+                shared_sessions: key.shared_sessions,
+                halts_only: key.halts_only,
+            },
+            ..ctx.admin_entry(Kind::CredentialIssued, by, &command.request, "")
+        });
+        let label = command.label.clone();
+        credential::insert(ctx, id, Credential { label, ..key })?;
+        Ok(Reply::Issued(Issued {
+            id: id.clone(),
+            expires_at,
+            position: ctx.position(sequence),
+        }))
     })
 }
 
-fn create(
+/// Returns the stored form of the identity that a new key acts as, if the caller may issue the key.
+fn permitted_holder(
     ctx: &mut ApplyContext<'_>,
     command: &IssueCredential,
-    organization: OrganizationId,
-) -> ApplyResult {
-    let all = [CredentialId::below_all(), CredentialId::above_all()];
-    let [first, last] = all.map(|id| Key::CredentialIndex(organization.clone(), id));
-    if ctx.scan(&first, &last, CREDENTIALS_MAX)?.len() >= CREDENTIALS_MAX {
-        return Err(PreconditionError::TooManyApiKeys(organization, CREDENTIALS_MAX).into());
+    requested: &Principal,
+) -> ApplyResult<Principal> {
+    let (by, mut holder) = (&command.by, requested.clone());
+    let error = || AccessError::ApiKeys(requested.name.clone());
+    ctx.check_access(by, requested.organization.as_ref(), error)?;
+    if let Some(role) = parse_user(&requested.name) {
+        // A service key could otherwise replace itself forever.
+        if is_service_key(&by.name)
+            || !by
+                .revocation_keys()
+                .any(|identity| includes_role(&identity, role))
+        {
+            return Err(ctx.permission_denied(by, error()));
+        }
+        // A tenant's user can have the same name as a cluster-wide user, and must not be able to
+        // issue a key with the same identity as that user's key.
+        let marker = (Owner::of(by) > Owner::of(requested)).then_some("cluster");
+        let (prefix, service) = requested.name.rsplit_once('/').unwrap_or_default();
+        let names = Vec::from_iter(
+            [Some(user_name(&by.name)), marker, Some(service)]
+                .into_iter()
+                .flatten(),
+        );
+        holder.name = format!("{prefix}/{}", names.join(&SERVICE_SEPARATOR.to_string()));
+        holder.certificate_keys = Some(vec![revocation::key_revocation_key(&command.id)]);
+        return Ok(holder);
     }
-    credential::check_unused(ctx, &command.id)?;
-    let expires_at = ctx.now().plus(command.valid_for);
-    let mut holder = command.holder.clone();
+    if !by.is_operator() {
+        return Err(ctx.permission_denied(by, error()));
+    }
+    // The organization under which the key is listed and revoked must match the holder's name.
+    if holder.agents.is_empty()
+        || !holder
+            .name
+            .starts_with(&format!("org/{}/", holder.organization_name()))
+    {
+        return Err(InvalidError::ApiKeyHolder.into());
+    }
     // A key that someone issues in their own name stops working when they are revoked.
     let user = holder.attribution().user.as_ref();
-    if user.is_some_and(|user| user.as_str().eq_ignore_ascii_case(user_name(&command.by.name)))
-        && !is_token(&command.by.name)
+    if user.is_some_and(|user| user.as_str().eq_ignore_ascii_case(user_name(&by.name)))
+        && !is_service_key(&by.name)
     {
-        holder.certificate_keys = Some(command.by.revocation_keys().collect());
+        holder.certificate_keys = Some(by.revocation_keys().collect());
     }
-    let credential = Credential {
-        holder,
-        secret: command.secret,
-        issued_by: command.by.name.clone(),
-        issued_at: ctx.now(),
-        expires_at,
-        console: None,
-        token_access: None,
-        label: command.label.clone(),
-        last_used_at: None,
-        user: None,
-        shared_sessions: command.shared_sessions,
-    };
-    ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
-    ctx.put_key(Key::CredentialIndex(organization.clone(), command.id.clone()));
-    ctx.save(Record::new(command.id.clone(), credential));
-    let detail = Detail::ApiKeyIssued {
-        id: command.id.to_string(),
-        holder: command.holder.name.clone(),
-        expires_at,
-        shared_sessions: command.shared_sessions,
-    };
-    let sequence = ctx.record(Entry {
-        organization_id: organization.as_str().to_owned(),
-        detail,
-        attribution: command.holder.attribution().to_text(),
-        ..ctx.admin_entry(Kind::CredentialIssued, &command.by, &command.request, "")
-    });
-    Ok(Reply::Issued(Issued {
-        id: command.id.clone(),
-        expires_at,
-        position: ctx.position(sequence),
-    }))
+    Ok(holder)
+}
+
+/// Returns whether `identity` has every permission of a role in an organization or in the cluster.
+/// Admins cannot approve calls, and the admin of an organization cannot export its audit log.
+fn includes_role(identity: &str, (organization, role): (Option<&str>, &str)) -> bool {
+    parse_user(identity).is_some_and(|(own_organization, own_role)| {
+        let includes = match (own_role, role) {
+            ("admin", "operator") => true,
+            ("admin", "auditor" | "detector") => own_organization.is_none(),
+            _ => own_role == role && role != "member",
+        };
+        includes && (own_organization.is_none() || own_organization == organization)
+    })
 }
 
 /// Revokes an API key.
 pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> ApplyResult {
-    let (by, request) = (&command.by, &command.request);
+    let (by, id, request) = (&command.by, &command.id, &command.request);
     ctx.idempotent(Requester::identity(by), request, |ctx| {
-        let not_found = || Refusal::from(NotFoundError::ApiKey(command.id.clone()));
-        let key = ctx.find::<Credential>(&command.id)?;
-        // The table also contains logins, console sessions and service tokens.
-        let key = key.filter(|key| key.is_api_key()).ok_or_else(not_found)?;
-        if by.is_member() && key.user.as_ref().is_none_or(|origin| origin.member != by.name) {
+        let not_found = || Refusal::from(NotFoundError::ApiKey(id.clone()));
+        let error = || AccessError::ApiKey(id.clone());
+        let key = ctx.find::<Credential>(id)?.filter(|key| key.is_api_key());
+        let key = key.ok_or_else(not_found)?;
+        let caller = ctx.rows.sign_in_of(by)?;
+        let is_own = key
+            .user
+            .as_ref()
+            .zip(caller)
+            .is_some_and(|(owner, caller)| owner.member == caller.member);
+        // Neither a member nor a tenant may learn whether someone else's key exists.
+        if by.is_member() && !is_own {
             return Err(not_found().into());
         }
-        let organization = key.holder.organization.clone().ok_or_else(not_found)?;
-        if !by.may_access(&organization) {
-            let error = AccessError::ApiKey(command.id.clone());
-            return Err(ctx.deny_as_not_found(by, &organization, error, not_found()));
-        }
-        let detail = Detail::CredentialRevoked {
-            id: command.id.to_string(),
-            holder: key.holder.name.clone(),
+        ctx.check_access(by, key.holder.organization.as_ref(), error)
+            .map_err(|_denied| not_found())?;
+        let is_permitted = if key.is_service_key() {
+            ctx.check_owner(
+                by,
+                Owner::of_identity(&key.issued_by),
+                format_args!("API key {id}"),
+            )?;
+            // An operator could otherwise disconnect another user's pager from the kill switch.
+            matches!(parse_user(&by.name), Some((_, "admin")))
+                || by.revocation_keys().any(|identity| identity == key.issued_by)
+        } else {
+            is_own || by.is_operator()
         };
+        if !is_permitted {
+            return Err(ctx.permission_denied(by, error()));
+        }
+        let entry = ctx.admin_entry(Kind::CredentialRevoked, by, request, &command.reason);
+        let entry = revocation::key_revoked_entry(&key, entry);
         let delegated_session = key.holder.delegated_session().cloned();
         // The record of a revocation is outside the quota, so a member must not be able to add any.
         match by.is_member() {
             true => credential::remove(ctx, key)?,
-            false => credential::revoke(ctx, key)?,
+            false => revocation::revoke_key(ctx, key)?,
         }
         if let Some(id) = delegated_session {
             revoke_descendants(ctx, &id)?;
         }
-        let sequence = ctx.record(Entry {
-            organization_id: organization.as_str().to_owned(),
-            detail,
-            ..ctx.admin_entry(Kind::CredentialRevoked, by, request, &command.reason)
-        });
+        let sequence = ctx.record(entry);
         Ok(Reply::Done(ctx.position(sequence)))
     })
 }

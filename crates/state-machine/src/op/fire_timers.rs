@@ -69,6 +69,7 @@ fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<u
         Timer::RequestExpiry(requester, request) => ctx.expire_reply((requester, request))?,
         Timer::CallRemoval(id, number) => call_retention::remove_unreported(ctx, id, number)?,
         Timer::CredentialExpiry(id) => credential::expire(ctx, &id)?,
+        Timer::LoginRequestExpiry(code) => ctx.delete_key(Key::LoginRequest(code)),
     }
     Ok(1)
 }

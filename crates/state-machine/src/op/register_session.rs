@@ -262,11 +262,11 @@ fn open(
         facts: software(register),
         ..ctx.session_entry(Kind::SessionRegistered, &session)
     });
-    // A new session starts out tripped if an earlier session of its agent has tripped and has not
-    // been reset.
+    // A new session starts out tripped if an earlier session of its user or agent has tripped and
+    // has not been reset.
     if guard.latch_scope == LatchScope::Agent {
-        let agent = ctx.rows.scope_state(&session.agent_scope())?;
-        if agent.is_some_and(|agent| agent.is_latched()) {
+        let caller = ctx.rows.scope_state(&session.caller_scope())?;
+        if caller.is_some_and(|caller| caller.is_latched()) {
             trip(ctx, &mut session, Reason::CircuitOpen, 0)?;
         }
     }

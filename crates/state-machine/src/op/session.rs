@@ -326,7 +326,7 @@ fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> R
         return Ok(());
     }
     // The session's organization, agent and guard now have one tripped session fewer.
-    update_scopes(ctx, session, |_, state| state.reset_one())
+    update_scopes(ctx, session.trip_scopes(), |_, state| state.reset_one())
 }
 
 /// Removes labels from a session, its run and its agent. An empty list removes all labels. This is
@@ -382,13 +382,16 @@ pub(crate) fn clear_labels(ctx: &mut ApplyContext<'_>, clear: &ClearLabels) -> A
     })
 }
 
-/// Resets the latch of an agent or a named guard.
+/// Resets the latch of an agent, a user or a named guard.
 ///
 /// When a session's circuit breaker trips, it can also block other sessions of the same agent or
 /// guard. That block is called a latch. It lasts until an operator resets it, even if the session
 /// that tripped has been deleted.
 pub(crate) fn reset_latch(ctx: &mut ApplyContext<'_>, reset: &ResetLatch) -> ApplyResult {
-    if !matches!(reset.scope, ScopeId::Agent(..) | ScopeId::Guard(..)) {
+    if !matches!(
+        reset.scope,
+        ScopeId::Agent(..) | ScopeId::User(..) | ScopeId::Guard(..)
+    ) {
         return Err(InvalidError::LatchScope.into());
     }
     let organization_id = ctx.check_scope_access(&reset.by, &reset.scope.clone().into())?;

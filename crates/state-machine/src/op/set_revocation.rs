@@ -8,7 +8,7 @@
 
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::OrganizationId;
-use haltgate_decision::identity::TOKEN_SEPARATOR;
+use haltgate_decision::identity::SERVICE_SEPARATOR;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::SetRevocation;
@@ -20,7 +20,6 @@ use crate::row::{
     FirstRequest, Key, PendingAction, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX,
     Read as _, Record, Requester, Revoked, User,
 };
-use crate::step::credential::organization_name;
 use crate::step::{pending_actions, revocation, user};
 
 /// A tenant may have at most the free capacity of the revocation list, divided by this number.
@@ -30,8 +29,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> Appl
     let error = || AccessError::Identity(command.revocation_key.clone());
     let organization = key_organization(&command.revocation_key)?;
     ctx.check_access(&command.by, organization.as_ref(), error)?;
-    // Revoking the identity of a service token that the cluster issued would disable that token.
-    if let [_issuer, "cluster", _name] = Vec::from_iter(command.revocation_key.split(TOKEN_SEPARATOR))[..] {
+    // Revoking the identity of a service key that the cluster owns would disable that key.
+    if let [_issuer, "cluster", _name] = Vec::from_iter(command.revocation_key.split(SERVICE_SEPARATOR))[..] {
         ctx.check_owner(&command.by, Owner::Cluster, &command.revocation_key)?;
     }
     // INVARIANT: the caller is not revoked and cannot revoke itself, so at least one admin remains
@@ -134,7 +133,7 @@ fn reinstate(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult
         revoked.owner(),
         format_args!("the revocation of {key}"),
     )?;
-    // The user's remaining service tokens would otherwise work again.
+    // The user's remaining pending actions would otherwise work again.
     if ctx.rows.read(&Key::UnfinishedRevocation(key.clone()))?.is_some() {
         return Err(Refusal::Busy.into());
     }
@@ -160,7 +159,9 @@ fn reinstate(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult
 /// Records the command in the audit log.
 fn record(ctx: &mut ApplyContext<'_>, command: &SetRevocation, kind: Kind) -> ApplyResult<CommitPosition> {
     let sequence = ctx.record(Entry {
-        organization_id: organization_name(key_organization(&command.revocation_key)?.as_ref()),
+        organization_id: key_organization(&command.revocation_key)?
+            .map(|id| id.to_string())
+            .unwrap_or_default(),
         detail: Detail::Identity {
             revocation_key: command.revocation_key.clone(),
         },

@@ -1,4 +1,4 @@
-//! Signs [users](crate::row::user) in and out, and issues their personal keys.
+//! Signs [users](crate::row::user) in, and suspends them.
 //!
 //! INVARIANT: a sign-in writes only users and credentials. Sessions, balances and stops belong to
 //! the user's name, so only an admin can give an account another name.
@@ -6,22 +6,24 @@
 use std::collections::BTreeSet;
 
 use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::Timestamp;
 use haltgate_decision::identity::{member_identity, role_identity};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{IssuePersonalKey, SignIn, SignOut, SuspendUser};
+use crate::command::{SignIn, SignInPurpose, SuspendUser};
 use crate::credential_check::is_issuer_current;
 use crate::row::issuer::LoginSettings;
-use crate::row::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
-use crate::row::reply::{Issued, Reply};
-use crate::row::user::{EARLIER_TEAMS_MAX, LOGIN_TTL, PERSONAL_KEYS_MAX, USERS_MAX};
-use crate::row::{
-    CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, ConsoleSession,
-    Credential, Fault, Issuer, IssuerState, Read as _, Record, Requester, Revoked, Subject, User,
+use crate::row::login::{
+    CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, ConsoleSession, LOGIN_IDLE_TIMEOUT, LoginRequest, Refresh,
+    SavedLogin,
 };
+use crate::row::refusal::{AccessError, PreconditionError, Refusal};
+use crate::row::reply::{Issued, Reply};
+use crate::row::user::{EARLIER_TEAMS_MAX, USERS_MAX};
+use crate::row::{Credential, Fault, Issuer, IssuerState, Read as _, Record, Revoked, Subject, Timer, User};
 use crate::step::{credential, pending_actions, revocation, user};
 
-/// Records a sign-in, and creates its login or console link.
+/// Records a sign-in, and creates or renews its login.
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SignIn) -> ApplyResult {
     let name = &command.issuer.name;
     let state = ctx.find::<IssuerState>(name)?;
@@ -70,19 +72,38 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SignIn) -> ApplyResult
         let error = AccessError::Renamed(new.name.to_string(), pinned.name.to_string());
         return Err(ctx.permission_denied(&pinned.member(), error));
     }
-    // The command is retried with the same ID if its reply was lost.
-    if let Some(existing) = ctx.rows.get::<Credential>(&command.id)?
-        && existing.secret == command.secret
-        && existing.holder.name == new.id()
-    {
-        let issued = Issued {
-            id: command.id.clone(),
-            expires_at: existing.expires_at,
-            position: ctx.position(0),
-        };
-        return Ok(Reply::SignedIn(Box::new(old.unwrap_or(new)), issued));
-    }
-    credential::check_unused(ctx, &command.id)?;
+    let existing = ctx.find::<Credential>(&command.id)?;
+    let existing = existing.filter(|found| found.secret == command.secret && found.holder.name == new.id());
+    let previous = match (existing, command.purpose) {
+        (existing, SignInPurpose::Renewal) => {
+            let is_same_account = old.as_ref().is_some_and(|old| old.subject_id == new.subject_id);
+            let is_renewable = |found: &Record<Credential>| {
+                let origin = found.user.as_ref().filter(|_| found.saved_login.is_some());
+                origin.is_some_and(|origin| {
+                    origin.issuer.name == *name && origin.issuer.revision >= state.first_trusted_revision
+                })
+            };
+            let Some(found) = existing.filter(|found| is_same_account && is_renewable(found)) else {
+                return Err(
+                    ctx.permission_denied(&new.member(), AccessError::OtherAccount(new.name.to_string()))
+                );
+            };
+            credential::remove(ctx, found.clone())?;
+            found.row.saved_login.map(|saved| *saved)
+        }
+        // The command is retried with the same ID if its reply was lost.
+        (Some(existing), _) => {
+            return Ok(Reply::Issued(Issued {
+                id: command.id.clone(),
+                expires_at: existing.expires_at,
+                position: ctx.position(0),
+            }));
+        }
+        (None, _) => {
+            credential::check_unused(ctx, &command.id)?;
+            None
+        }
+    };
     match &old {
         Some(old) => update_credentials(ctx, old, &new)?,
         None if state.users >= USERS_MAX => {
@@ -95,8 +116,13 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SignIn) -> ApplyResult
     }
     pin(ctx, pinned, old, &new)?;
     user::save(ctx, new.clone())?;
-    let issued = create_credential(ctx, command, login, &new)?;
-    Ok(Reply::SignedIn(Box::new(new), issued))
+    Ok(Reply::Issued(save_login(
+        ctx,
+        command,
+        login,
+        &new,
+        previous.unwrap_or_default(),
+    )?))
 }
 
 /// Returns the user that results from a sign-in.
@@ -219,20 +245,15 @@ fn update_credentials(ctx: &mut ApplyContext<'_>, old: &User, new: &User) -> Res
         .filter_map(|found| found.row.user)
     {
         let state = ctx.rows.get::<IssuerState>(&origin.issuer.name)?;
-        if !state.is_some_and(|state| state.accepts(&origin)) {
+        if state.is_none_or(|state| origin.issuer.revision < state.first_trusted_revision) {
             outdated.push(Some(origin));
         }
     }
-    let loses_role = old
-        .identities
-        .iter()
-        .any(|identity| !new.identities.contains(identity));
-    let ends_logins = loses_role || old.issuer.name != new.issuer.name;
     user::end_credentials(ctx, &new.id(), |found| {
         let ends_kind = if found.is_personal_key() {
             !new.is_member()
         } else {
-            ends_logins
+            old.issuer.name != new.issuer.name
         };
         ends_kind || old.subject_id != new.subject_id || outdated.contains(&found.user)
     })?;
@@ -267,27 +288,48 @@ fn pin(ctx: &mut ApplyContext<'_>, pinned: Option<User>, old: Option<User>, new:
     Ok(())
 }
 
-fn create_credential(
+/// Stores the login of a sign-in, and consumes its request. `saved` is the state before a renewal.
+fn save_login(
     ctx: &mut ApplyContext<'_>,
     command: &SignIn,
-    login: &LoginSettings,
+    settings: &LoginSettings,
     user: &User,
+    mut saved: SavedLogin,
 ) -> Result<Issued, Fault> {
-    let ttl = if command.for_console {
-        CONSOLE_LINK_TTL
-    } else {
-        LOGIN_TTL
-    };
-    let expires_at = ctx.now().plus(ttl.min(login.sign_in_interval));
-    let credential = Credential {
-        console: command.for_console.then(|| ConsoleSession {
+    let (now, interval, mut reason) = (ctx.now(), settings.sign_in_interval, String::new());
+    if let Some(code) = &command.request
+        && let Some(request) = ctx.rows.get::<LoginRequest>(code)?
+    {
+        ctx.cancel(request.expires_at, Timer::LoginRequestExpiry(code.clone()));
+        ctx.remove::<LoginRequest>(code);
+        let purpose = request.action.as_ref().map_or("a login", |action| &action.method);
+        reason = format!("confirmed {purpose} for {}", request.address);
+        saved.confirmed = request.action.map(|action| (now, action.digest));
+    }
+    if let Some(token) = &command.refresh_token {
+        saved.refresh = Some(Refresh {
+            encrypted_token: token.clone(),
+            refreshed_at: now,
+            attempted_at: Timestamp::ZERO,
+            is_running: false,
+        });
+    }
+    let is_for_console = command.purpose == SignInPurpose::Console;
+    let expires_at = now.plus(match saved.refresh {
+        Some(_) => LOGIN_IDLE_TIMEOUT.max(interval),
+        None if is_for_console => CONSOLE_LINK_TTL.min(interval),
+        None => interval,
+    });
+    let login = Credential {
+        console: is_for_console.then(|| ConsoleSession {
             revocation_keys: Vec::new(),
-            until: ctx.now().plus(CONSOLE_SESSION_TTL.min(login.sign_in_interval)),
+            until: now.plus(CONSOLE_SESSION_TTL.min(interval)),
             is_link: true,
         }),
-        ..user::new_credential(ctx, user, false, command.secret, expires_at)
+        saved_login: (!is_for_console).then(|| Box::new(saved)),
+        ..user::new_credential(ctx, user, user.member(), command.secret, expires_at)
     };
-    user::insert_evicting(ctx, &command.id, credential)?;
+    credential::insert(ctx, &command.id, login)?;
     let sequence = ctx.record(Entry {
         detail: Detail::SignedIn {
             id: command.id.to_string(),
@@ -295,6 +337,7 @@ fn create_credential(
             subject: command.subject.clone(),
             identities: user.identities.clone(),
         },
+        reason,
         ..entry(ctx, Kind::SignedIn, user)
     });
     Ok(Issued {
@@ -302,54 +345,6 @@ fn create_credential(
         expires_at,
         position: ctx.position(sequence),
     })
-}
-
-/// Issues a personal key.
-pub(crate) fn issue_key(ctx: &mut ApplyContext<'_>, command: &IssuePersonalKey) -> ApplyResult {
-    let Some(user) = user::of_caller(ctx, &command.by)?.filter(User::is_member) else {
-        return Err(ctx.permission_denied(&command.by, AccessError::NotSignedIn));
-    };
-    if !(CREDENTIAL_TTL_MIN..=CREDENTIAL_TTL_MAX).contains(&command.valid_for) {
-        return Err(InvalidError::CredentialTtl.into());
-    }
-    ctx.idempotent(Requester::Identity(user.id()), &command.request, |ctx| {
-        let existing = user::credentials(ctx, &user.id())?;
-        if existing.iter().filter(|found| found.is_personal_key()).count() >= PERSONAL_KEYS_MAX {
-            return Err(PreconditionError::TooManyPersonalKeys(PERSONAL_KEYS_MAX).into());
-        }
-        credential::check_unused(ctx, &command.id)?;
-        let expires_at = ctx.now().plus(command.valid_for);
-        let key = Credential {
-            label: command.label.clone(),
-            ..user::new_credential(ctx, &user, true, command.secret, expires_at)
-        };
-        let sequence = ctx.record(Entry {
-            request_id: command.request.id.to_string(),
-            detail: Detail::PersonalKeyIssued {
-                id: command.id.to_string(),
-                holder: key.holder.name.clone(),
-                expires_at,
-            },
-            ..entry(ctx, Kind::CredentialIssued, &user)
-        });
-        credential::insert_for_user(ctx, &command.id, key)?;
-        Ok(Reply::Issued(Issued {
-            id: command.id.clone(),
-            expires_at,
-            position: ctx.position(sequence),
-        }))
-    })
-}
-
-/// Ends the caller's login or console session. Repeating this command has no effect.
-pub(crate) fn sign_out(ctx: &mut ApplyContext<'_>, command: &SignOut) -> ApplyResult {
-    let Some((user, id)) = user::of_caller(ctx, &command.by)?.zip(command.by.credential.as_ref()) else {
-        return Ok(Reply::Done(ctx.position(0)));
-    };
-    let presented = ctx.require::<Credential>(id)?;
-    credential::remove(ctx, presented)?;
-    let sequence = ctx.record(entry(ctx, Kind::SignedOut, &user));
-    Ok(Reply::Done(ctx.position(sequence)))
 }
 
 /// Suspends a user that the issuer no longer permits. Repeating this command has no effect.

@@ -1,4 +1,4 @@
-//! Queries over API keys and service tokens.
+//! Queries over API keys and logins.
 
 use std::ops::ControlFlow;
 
@@ -7,11 +7,11 @@ use haltgate_decision::{CredentialId, OrganizationId, Timestamp};
 use super::{List, Listed, Page, scan};
 use crate::credential_check;
 use crate::principal::Principal;
-use crate::row::key::{token_index_range, user_credential_range};
+use crate::row::key::key_index_range;
 use crate::row::{Credential, Fault, Key, Read as _, Rows};
 
-/// A position in the list of API keys, which is ordered by organization.
-pub type CredentialCursor = (OrganizationId, CredentialId);
+/// A position in the list of API keys: the organization, the group and the ID.
+pub type CredentialCursor = (String, String, CredentialId);
 
 /// Returns a credential if it is valid.
 ///
@@ -37,24 +37,7 @@ pub fn credential_at<R: Rows>(
     Ok(credential_check::is_valid(rows, &found, now)?.then_some(found))
 }
 
-/// Returns the personal keys of the user with this member identity.
-///
-/// # Errors
-/// Fails if the rows cannot be read.
-pub fn personal_keys<R: Rows>(rows: &R, member: &str) -> Result<Vec<(CredentialId, Credential)>, Fault> {
-    let (first, last) = user_credential_range(member);
-    let mut keys = Vec::new();
-    for (key, _) in rows.scan(&first, &last, usize::MAX)? {
-        if let Key::UserCredentialIndex(_, id) = key
-            && let Some(found) = rows.get::<Credential>(&id)?.filter(Credential::is_personal_key)
-        {
-            keys.push((id, found));
-        }
-    }
-    Ok(keys)
-}
-
-/// Lists the API keys that the caller may access.
+/// Lists the API keys that the caller may access. A member has access only to their personal keys.
 ///
 /// # Errors
 /// Fails if the rows cannot be read.
@@ -63,65 +46,23 @@ pub fn credentials<R: Rows>(
     by: &Principal,
     page: Page<CredentialCursor>,
 ) -> Result<Listed<(CredentialId, Credential), CredentialCursor>, Fault> {
-    let all = [
-        (OrganizationId::below_all(), CredentialId::below_all()),
-        (OrganizationId::above_all(), CredentialId::above_all()),
-    ];
-    // A caller that belongs to an organization gets only that organization's key range.
-    let [first, last] = all.map(|(organization, id)| (by.organization.clone().unwrap_or(organization), id));
-    // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
-    let from = match &page.after {
-        Some(after) => after.clone().clamp(first, last.clone()),
-        None => first,
-    };
-    // Merge both indexes. Besides a page, each scan can return the cursor and the next page's start.
-    let mut cursors = Vec::new();
-    for index in [Key::CredentialIndex, Key::PersonalKeyIndex] {
-        let [first, last] = [from.clone(), last.clone()].map(|(organization, id)| index(organization, id));
-        for (key, _) in rows.scan(&first, &last, page.limit.saturating_add(2))? {
-            if let Key::CredentialIndex(organization, id) | Key::PersonalKeyIndex(organization, id) = key {
-                cursors.push((organization, id));
-            }
-        }
-    }
-    cursors.retain(|cursor| page.after.as_ref() != Some(cursor));
-    cursors.sort();
-    let mut list = List::new(page.limit);
-    for (organization, id) in cursors {
-        let item = rows.get::<Credential>(&id)?.map(|found| (id.clone(), found));
-        if list.push(item, (organization, id)).is_break() {
-            break;
-        }
-    }
-    Ok(list.listed())
-}
-
-/// A position in the list of service tokens. The organization is empty for cluster-wide tokens.
-pub type TokenCursor = (String, CredentialId);
-
-/// Lists the service tokens that the caller may access.
-///
-/// # Errors
-/// Fails if the rows cannot be read.
-pub fn tokens<R: Rows>(
-    rows: &R,
-    by: &Principal,
-    page: Page<TokenCursor>,
-) -> Result<Listed<(CredentialId, Credential), TokenCursor>, Fault> {
-    let (first, last) = token_index_range(by.organization.as_ref().map(OrganizationId::as_str));
+    let organization = by.organization.as_ref().map(OrganizationId::as_str);
+    let (first, last) = key_index_range(organization, by.is_member().then_some(&by.name));
     // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
     let from = match page.after.clone() {
-        Some((organization, id)) => Key::TokenIndex(organization, id).clamp(first, last.clone()),
+        Some((organization, group, id)) => Key::KeyIndex(organization, group, id).clamp(first, last.clone()),
         None => first,
     };
     let mut list = List::new(page.limit);
     scan(rows, from, &last, |key, _| {
-        let Key::TokenIndex(organization, id) = key else {
+        let Key::KeyIndex(organization, group, id) = key else {
             return Ok(ControlFlow::Continue(()));
         };
-        let cursor = (organization, id.clone());
-        let token = credential(rows, &id)?.filter(|_| page.after.as_ref() != Some(&cursor));
-        Ok(list.push(token.map(|token| (id, token)), cursor))
+        let cursor = (organization, group, id.clone());
+        let found = rows
+            .get::<Credential>(&id)?
+            .filter(|_| page.after.as_ref() != Some(&cursor));
+        Ok(list.push(found.map(|found| (id, found)), cursor))
     })?;
     Ok(list.listed())
 }

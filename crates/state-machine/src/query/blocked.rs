@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use haltgate_decision::{AgentId, GuardId, OrganizationId, Reason, SessionId, Timestamp};
+use haltgate_decision::{AgentId, AttributeValue, GuardId, OrganizationId, Reason, SessionId, Timestamp};
 
 use super::{CallFilter, PAGE_SCAN_MAX, Page, SessionCursor, scan};
 use crate::budget::BalanceView;
@@ -204,7 +204,7 @@ impl<R: Rows> Search<'_, R> {
             == LatchScope::Agent;
         // A session that started out tripped shows only the effect of the latch, not its cause.
         let relevance = |trip: &Trip| (trip.reason != Reason::CircuitOpen, trip.at);
-        for scope in session.scopes() {
+        for scope in session.trip_scopes() {
             let known = self.latching_trips.get(&scope);
             if (latches_agent || matches!(scope, ScopeId::Guard(..)))
                 && known.is_none_or(|(_, known)| relevance(known) < relevance(trip))
@@ -252,6 +252,10 @@ impl<R: Rows> Search<'_, R> {
             (
                 ScopeId::Agent(first.clone(), AgentId::below_all()),
                 ScopeId::Agent(last.clone(), AgentId::above_all()),
+            ),
+            (
+                ScopeId::User(first.clone(), AttributeValue::below_all()),
+                ScopeId::User(last.clone(), AttributeValue::above_all()),
             ),
             (
                 ScopeId::Guard(first, GuardId::below_all()),

@@ -5,15 +5,15 @@ use std::ops::{ControlFlow, Range};
 
 use haltgate_decision::identity::PROBE_ORGANIZATION;
 use haltgate_decision::{
-    AgentId, Attribute, AttributeValue, Attribution, CredentialId, Keyword, OrganizationId, Period, TimeZone,
-    Timestamp,
+    AgentId, Attribute, AttributeValue, Attribution, Keyword, OrganizationId, Period, TimeZone, Timestamp,
 };
 
 use super::{Page, scan};
 use crate::budget::normalized_value;
 use crate::principal::Principal;
 use crate::row::budget::SharedBudgetIndex;
-use crate::row::key::{current_usage_range, usage_range};
+use crate::row::credential::AGENT_KEYS;
+use crate::row::key::{current_usage_range, key_index_range, usage_range};
 use crate::row::usage::{Interval, Label, UsageKey};
 use crate::row::{Credential, Fault, Key, Read as _, Row, Rows, UsageTotals};
 
@@ -153,11 +153,10 @@ pub(super) fn is_known<R: Rows>(
     value: &AttributeValue,
 ) -> Result<bool, Fault> {
     let has_value = |values: &Attribution| values.get(attribute) == Some(value);
-    let [first, until] = [CredentialId::below_all(), CredentialId::above_all()]
-        .map(|id| Key::CredentialIndex(organization.clone(), id));
+    let (first, until) = key_index_range(Some(organization.as_str()), Some(AGENT_KEYS));
     let mut is_found = false;
     scan(rows, first, &until, |key, _| {
-        if let Key::CredentialIndex(_, id) = key {
+        if let Key::KeyIndex(.., id) = key {
             is_found |= rows
                 .get::<Credential>(&id)?
                 .is_some_and(|key| has_value(key.holder.attribution()));

@@ -130,6 +130,7 @@ impl FromStr for BudgetTarget {
             ["budget", name] => (None, Owner::Cluster, name),
             ["org", organization, "budget", name] => (Some(organization), Owner::Cluster, name),
             ["org", organization, "own", "budget", name] => (Some(organization), Owner::Organization, name),
+            ["org", _, "user", _] => return Err(invalid()),
             _ => return text.parse().map(Self::Scope).map_err(|_| invalid()),
         };
         Ok(Self::Budget(BudgetId {

@@ -1,20 +1,26 @@
-//! Credentials other than certificates: API keys, service tokens, and console links and sessions.
+//! API keys and logins, which are the credentials that the cluster stores.
 //!
-//! The console is the web interface for users. A sidecar is a proxy that may act as several agents
-//! of one organization. A revocation key is a name under which a certificate can be revoked, such
-//! as its serial number.
+//! A *key* has an [owner](Credential::owner) and ends with it. It acts as an agent or a sidecar,
+//! unless it is a *service key*, which has a role. A *login* belongs to a user. It is either saved
+//! by the CLI or kept by a browser, where it is called a console session.
 
+use haltgate_decision::identity::is_service_key;
 use haltgate_decision::{CredentialId, Digest, DurationNs, Timestamp};
 
+use crate::owner::Owner;
 use crate::principal::Principal;
+use crate::row::key::Key;
+use crate::row::login::{ConsoleSession, SavedLogin};
 use crate::row::user::UserCredential;
 
-/// The maximum number of API keys per organization. Issuing a key scans the existing ones, so their
-/// number must be bounded.
-pub const CREDENTIALS_MAX: usize = 4_096;
-/// The maximum number of service tokens per organization, and of cluster-wide ones. Issuing a token
-/// scans the existing ones, so their number must be bounded.
-pub const TOKENS_MAX: usize = 256;
+/// The maximum number of an organization's keys for agents and sidecars.
+pub const AGENT_KEYS_MAX: usize = 4_096;
+/// The maximum number of service keys of one owner in one organization.
+pub const SERVICE_KEYS_MAX: usize = 256;
+/// The maximum number of personal keys per user. One command may have to change all of them.
+pub const PERSONAL_KEYS_MAX: usize = 16;
+/// The [group](Credential::key_group) of the keys that operators issue to agents and sidecars.
+pub const AGENT_KEYS: &str = "agents";
 /// The shortest lifetime of an API key.
 pub const CREDENTIAL_TTL_MIN: DurationNs = DurationNs::from_secs(3600);
 /// The longest lifetime of an API key. Every key expires.
@@ -22,24 +28,10 @@ pub const CREDENTIAL_TTL_MAX: DurationNs = DurationNs::from_secs(400 * 24 * 3600
 /// The minimum interval between updates of an API key's last use.
 pub const LAST_USE_INTERVAL: DurationNs = DurationNs::from_secs(600);
 
-/// The maximum number of console sessions and links per user. Creating a link scans the existing
-/// ones, so their number must be bounded.
-pub const CONSOLE_SESSIONS_MAX: usize = 32;
-/// The lifetime of a console link, which only has to be copied from a terminal into a browser.
-pub const CONSOLE_LINK_TTL: DurationNs = DurationNs::from_secs(60);
-/// The time after which an unused console session expires.
-pub const CONSOLE_IDLE_TIMEOUT: DurationNs = DurationNs::from_secs(30 * 60);
-/// The maximum lifetime of a console session: one working day.
-pub const CONSOLE_SESSION_TTL: DurationNs = DurationNs::from_secs(8 * 3600);
-/// The minimum interval between log writes that extend one console session.
-pub const CONSOLE_TOUCH_INTERVAL: DurationNs = DurationNs::from_secs(60);
-
 haltgate_decision::stored! {
-    /// An API key, service token, login, console link or console session. The row is deleted when
-    /// it expires or is revoked.
+    /// An API key or a login. The row is deleted when it expires or is revoked.
     pub struct Credential {
-        /// The identity that it authenticates: an agent or sidecar for an API key, and a user for
-        /// the console.
+        /// The identity that it authenticates.
         0 holder: Principal,
         /// The SHA-256 digest of its secret.
         1 secret: Digest,
@@ -49,36 +41,26 @@ haltgate_decision::stored! {
         3 issued_at: Timestamp,
         /// The log time at which it expires.
         4 expires_at: Timestamp,
-        /// The console details, or `None` for an API key or a service token.
+        /// The details of a console session or link.
         5 console: Option<ConsoleSession>,
-        /// Whether this API key permits its holder to open shared sessions.
+        /// Whether this key permits its holder to open shared sessions.
         6 shared_sessions: bool,
-        /// What a service token may do, or `None` for any other credential.
-        7 token_access: Option<TokenAccess>,
-        /// The description of an API key.
+        /// Whether this service key can only engage halts.
+        7 halts_only: bool,
+        /// The description of a key.
         8 label: Option<String>,
-        /// The log time of an API key's last verdict or registration, to within
-        /// [`LAST_USE_INTERVAL`].
+        /// The log time of a key's last verdict or registration, to within [`LAST_USE_INTERVAL`].
         9 last_used_at: Option<Timestamp>,
         /// The user, if the credential derives from a sign-in with an issuer.
         10 user: Option<Box<UserCredential>>,
+        /// The details of a login that the CLI has saved.
+        11 saved_login: Option<Box<SavedLogin>>,
+        /// The revocation keys of whoever issued a key. Revoking one of them lists the key.
+        12 issued_with: Vec<String>,
     }
 
-    /// A user's console login. It starts as a link and becomes the session of the browser that
-    /// opens the link.
-    pub struct ConsoleSession {
-        /// The revocation keys of the certificate that requested the link, besides its identity.
-        0 revocation_keys: Vec<String>,
-        /// The absolute expiry time, regardless of activity.
-        1 until: Timestamp,
-        /// Whether this is a link that has not been opened yet.
-        2 is_link: bool,
-    }
-}
-
-haltgate_decision::stored! {
-    /// A revoked API key or service token. It is kept until it would have expired, so that attempts
-    /// to use it can be attributed to its holder in the audit log. It never authenticates anyone.
+    /// A revoked API key. It is kept until it would have expired, so that attempts to use it can be
+    /// attributed to its holder in the audit log. It never authenticates anyone.
     pub struct RevokedCredential {
         /// The identity to which the key was issued.
         0 holder: Principal,
@@ -87,33 +69,77 @@ haltgate_decision::stored! {
     }
 }
 
-haltgate_decision::string_enum! {
-    /// The part of its role's permissions that a service token has. No token can issue tokens or
-    /// sign in to the console.
-    pub enum TokenAccess {
-        /// Everything that the role permits, except issuing API keys, which can outlive the token.
-        1 Standard "standard",
-        /// Everything that the role permits, including issuing API keys.
-        2 WithApiKeys "with_api_keys",
-        /// Only engaging halts.
-        3 HaltsOnly "halts_only",
-    }
-}
-
 impl Credential {
-    /// Returns whether this is an API key, which can be personal or belong to a delegated session.
-    pub fn is_api_key(&self) -> bool {
-        self.console.is_none() && self.token_access.is_none() && !self.is_login()
+    /// Creates a key that its holder has issued.
+    pub(crate) fn new(holder: Principal, secret: Digest, now: Timestamp, expires_at: Timestamp) -> Self {
+        Self {
+            issued_by: holder.name.clone(),
+            holder,
+            secret,
+            issued_at: now,
+            expires_at,
+            console: None,
+            shared_sessions: false,
+            halts_only: false,
+            label: None,
+            last_used_at: None,
+            user: None,
+            saved_login: None,
+            issued_with: Vec::new(),
+        }
     }
 
-    /// Returns whether this is an API key that a user has issued for their own calls.
-    pub fn is_personal_key(&self) -> bool {
-        self.user.as_ref().is_some_and(|user| user.is_personal_key)
+    /// Returns whether this is an API key, and not a login.
+    pub const fn is_api_key(&self) -> bool {
+        self.console.is_none() && self.saved_login.is_none()
     }
 
-    /// Returns whether this is a login, with which a user calls the admin API.
-    pub fn is_login(&self) -> bool {
-        self.user.is_some() && self.console.is_none() && !self.is_personal_key()
+    /// Returns whether this is a key that a signed-in user has issued for their own calls.
+    pub const fn is_personal_key(&self) -> bool {
+        self.is_api_key() && self.user.is_some()
+    }
+
+    /// Returns whether this is a key that has a role.
+    pub fn is_service_key(&self) -> bool {
+        is_service_key(&self.holder.name)
+    }
+
+    /// Returns the owner of a key: `session/ID`, `org/ORG/user/NAME`, `org/ORG` or `cluster`.
+    pub fn owner(&self) -> String {
+        let holder = &self.holder;
+        let is_of_cluster = self.is_service_key() && Owner::of_identity(&self.issued_by) == Owner::Cluster;
+        match (
+            holder.delegated_session(),
+            &holder.organization,
+            &holder.attribution().user,
+        ) {
+            (Some(session), ..) => format!("session/{session}"),
+            (_, Some(organization), Some(user)) => format!("org/{organization}/user/{user}"),
+            (_, Some(organization), None) if !is_of_cluster => format!("org/{organization}"),
+            _ => "cluster".to_owned(),
+        }
+    }
+
+    /// Returns the group in which a key is counted within its organization, and the group's limit.
+    /// Agents, each user and each owner of service keys have a group, so none can displace another.
+    pub(crate) fn key_group(&self) -> (&str, usize) {
+        match &self.user {
+            Some(origin) => (&origin.member, PERSONAL_KEYS_MAX),
+            None if self.is_service_key() => (Owner::of_identity(&self.issued_by).as_str(), SERVICE_KEYS_MAX),
+            None => (AGENT_KEYS, AGENT_KEYS_MAX),
+        }
+    }
+
+    /// Returns the credential's entry in its index. The key of a delegated session has none.
+    pub(crate) fn index_key(&self, id: &CredentialId) -> Option<Key> {
+        let (holder, id) = (&self.holder, id.clone());
+        holder
+            .delegated_session()
+            .is_none()
+            .then(|| match self.is_api_key() {
+                true => Key::KeyIndex(holder.organization_name(), self.key_group().0.to_owned(), id),
+                false => Key::LoginIndex(holder.name.clone(), id),
+            })
     }
 
     /// Returns the API key from which a delegated session's credential derives. The credential is

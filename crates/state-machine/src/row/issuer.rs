@@ -12,7 +12,6 @@ use crate::encoding::{Canonical, encoded_len};
 pub use crate::principal::IssuerRef;
 use crate::row::halt::FirstRequest;
 use crate::row::refusal::InvalidError;
-use crate::row::user::UserCredential;
 
 /// The maximum number of issuers, and of proposals. Setting an issuer reads all others.
 pub const ISSUERS_MAX: usize = 64;
@@ -105,19 +104,6 @@ haltgate_decision::stored! {
         0 issuer: Issuer,
         /// The first admin's request.
         1 requested: FirstRequest,
-    }
-}
-
-impl IssuerState {
-    /// Returns whether a credential's revision is recent enough. Personal keys have no roles and
-    /// are hard to replace, so they survive most changes.
-    pub(crate) fn accepts(&self, origin: &UserCredential) -> bool {
-        origin.issuer.revision
-            >= if origin.is_personal_key {
-                self.first_trusted_revision
-            } else {
-                self.revision
-            }
     }
 }
 

@@ -63,12 +63,12 @@ haltgate_decision::stored! {
         17 Revoked(String),
         /// A run, by its agent and session key.
         18 Run(RunId),
-        /// An API key, console link or console session.
+        /// An API key or a login.
         19 Credential(CredentialId),
-        /// An index of API keys by organization.
-        20 CredentialIndex(OrganizationId, CredentialId),
-        /// An index of console sessions and links by the user's identity.
-        21 ConsoleIndex(String, CredentialId),
+        /// An index of API keys by organization, which is empty for cluster-wide keys, and by group.
+        20 KeyIndex(String, String, CredentialId),
+        /// An index of logins by the user's identity.
+        21 LoginIndex(String, CredentialId),
         /// The cursor of a notification channel, by the channel's name.
         22 Channel(String),
         /// Usage that has not been moved to its hour and its day yet.
@@ -87,8 +87,6 @@ haltgate_decision::stored! {
         27 RevokedCredential(CredentialId),
         /// An index of pending actions by each revocation key of the user who is responsible.
         28 PendingActionIndex(String, PendingAction),
-        /// An index of service tokens by organization, which is empty for cluster-wide tokens.
-        80 TokenIndex(String, CredentialId),
         /// The tombstone of erased arguments, by the ID of its scope.
         40 Erasure(String),
         /// The calls of an agent whose outcome is not known.
@@ -142,10 +140,8 @@ haltgate_decision::stored! {
         234 Subject(String),
         /// An index of users by each of their identities.
         235 UserIndex(String, String),
-        /// An index of logins and personal keys by the member identity.
-        236 UserCredentialIndex(String, CredentialId),
-        /// An index of personal keys by organization.
-        237 PersonalKeyIndex(OrganizationId, CredentialId),
+        /// A request to sign in or to confirm an action, by its code.
+        236 LoginRequest(String),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
@@ -177,7 +173,7 @@ haltgate_decision::stored! {
         6 ApprovalRemoval(ApprovalId),
         /// Releases a drain that has a TTL.
         7 DrainEnd(Scope),
-        /// Deletes an expired API key, console link or console session.
+        /// Deletes an expired API key or login.
         8 CredentialExpiry(CredentialId),
         /// Deletes an agent's retained labels if all have expired, and otherwise schedules itself
         /// again.
@@ -208,6 +204,8 @@ haltgate_decision::stored! {
         171 CallRemoval(SessionId, u64),
         /// Deletes an expired answer.
         220 AnswerExpiry(AnswerId),
+        /// Deletes an expired login request.
+        236 LoginRequestExpiry(String),
     }
 }
 
@@ -269,10 +267,25 @@ pub(crate) fn issuer_range(table: fn(Keyword) -> Key) -> (Key, Key) {
     (table(Keyword::below_all()), table(Keyword::above_all()))
 }
 
-/// Returns the bounds for scanning the logins and personal keys of a user.
-pub(crate) fn user_credential_range(member: &str) -> (Key, Key) {
-    let key = |id| Key::UserCredentialIndex(member.to_owned(), id);
-    (key(CredentialId::below_all()), key(CredentialId::above_all()))
+/// Returns the bounds for scanning the API keys of one or all organizations and groups.
+pub(crate) fn key_index_range(organization: Option<&str>, group: Option<&str>) -> (Key, Key) {
+    let key = |any: &str, id| {
+        let [organization, group] = [organization, group].map(|name| name.unwrap_or(any).to_owned());
+        Key::KeyIndex(organization, group, id)
+    };
+    (
+        key("", CredentialId::below_all()),
+        key(&char::MAX.to_string(), CredentialId::above_all()),
+    )
+}
+
+/// Returns the bounds for scanning the logins of one or all users.
+pub fn login_index_range(user: Option<&str>) -> (Key, Key) {
+    let key = |any: &str, id| Key::LoginIndex(user.unwrap_or(any).to_owned(), id);
+    (
+        key("", CredentialId::below_all()),
+        key(&char::MAX.to_string(), CredentialId::above_all()),
+    )
 }
 
 /// Returns the bounds for scanning all pending actions.
@@ -320,15 +333,4 @@ impl Timer {
     pub fn first() -> Self {
         Self::HoldExpiry(SessionId::below_all(), 0)
     }
-}
-
-/// Returns the range of the token index for one organization, or for all tokens. The empty string
-/// selects the cluster-wide tokens.
-pub(crate) fn token_index_range(organization: Option<&str>) -> (Key, Key) {
-    let first = organization.unwrap_or_default().to_owned();
-    let last = organization.map_or_else(|| char::MAX.to_string(), str::to_owned);
-    (
-        Key::TokenIndex(first, CredentialId::below_all()),
-        Key::TokenIndex(last, CredentialId::above_all()),
-    )
 }

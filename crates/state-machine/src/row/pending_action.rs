@@ -20,10 +20,8 @@ haltgate_decision::stored! {
         1 Release(Scope, Owner),
         /// The first of two requests to reinstate a revocation key.
         2 Reinstatement(String),
-        /// A console session or sign-in link.
+        /// A console session or link that a certificate opened.
         3 ConsoleSession(CredentialId),
-        /// A service token that the user issued.
-        4 Token(CredentialId),
         /// An answer that the user chose to remember.
         5 Answer(AnswerId),
         /// The first of two requests to set an issuer.

@@ -95,19 +95,23 @@ haltgate_decision::stored! {
         2 Guard(GuardScope),
         #[error("approval/{0}")]
         3 Approval(ApprovalId),
-        #[error("API key {0}")]
+        #[error("API key {0}: an operator can revoke an agent's key, and an admin or its issuer a service key")]
         4 ApiKey(CredentialId),
-        #[error("the API keys of {0}")]
+        #[error("issuing a key for {0}: an agent's key needs an operator of its organization, and a service key needs a user who has all of its permissions")]
         5 ApiKeys(String),
+        #[error("this command: the key can only engage halts")]
+        82 HaltsOnly,
+        #[error("renewing this login as {0}: it belongs to another account or has ended; sign in to the identity provider with the account that ran `haltgate login`")]
+        83 OtherAccount(String),
         #[error("signing key {0}")]
         6 SigningKey(String),
-        #[error("the console sessions of {0}")]
-        7 ConsoleSessions(String),
+        #[error("the logins of {0}")]
+        7 Logins(String),
         #[error("identity {0}")]
         8 Identity(String),
         #[error("any command: the caller's certificate was revoked")]
         9 CertificateRevoked,
-        #[error("any command: the caller's API key or console session has expired or was revoked")]
+        #[error("any command: the caller's API key or login has expired or was revoked")]
         10 CredentialInvalid,
         #[error("{rpc}: {reason}")]
         11 Rpc { 0 rpc: String, 1 reason: String },
@@ -121,12 +125,6 @@ haltgate_decision::stored! {
         21 Issuers,
         #[error("identity {0}: the caller's own certificate was revoked")]
         23 RevokedCaller(String),
-        #[error("issuing the service token {0}: a token cannot have a permission that its issuer lacks; choose your own role and organization")]
-        80 TokenExceedsIssuer(String),
-        #[error("service token {0}: only its issuer or an admin can revoke it")]
-        81 Token(CredentialId),
-        #[error("this command: it is outside the limits of the service token")]
-        82 TokenLimits,
         #[error("approval/{0}: the caller is not an eligible approver; the request needs {1}")]
         130 NotEligible(ApprovalId, String),
         #[error("guard {0}: only an operator, an admin or one of the guard's owners can change it")]
@@ -179,17 +177,15 @@ haltgate_decision::stored! {
         5 InfoDigestMismatch,
         #[error("guard {scope} is at version {current}, not {expected}; fetch the current version and apply your change again")]
         6 GuardVersion { 0 scope: GuardScope, 1 current: u64, 2 expected: u64 },
-        #[error("API key {0} already exists")]
-        7 ApiKeyExists(CredentialId),
-        #[error("cannot create the console sign-in token, because its ID is already in use; request a new sign-in link")]
-        8 ConsoleTokenExists,
+        #[error("the credential {0} already exists")]
+        7 CredentialExists(CredentialId),
+        #[error("this code has expired or was already used; run the command again")]
+        8 LoginCodeUsed,
         #[error(
             "cannot add signatures for entries {from} to {to}: the range must start at the first unsigned entry and end within the audit log, which has {head} entries \
              and is signed up to entry {sealed_to}"
         )]
         9 SealRange { 0 from: u64, 1 to: u64, 2 sealed_to: u64, 3 head: u64 },
-        #[error("service token {0} already exists")]
-        80 TokenExists(CredentialId),
         #[error("you have already approved {0}; it needs the approval of a different user")]
         130 AlreadyVoted(ApprovalId),
         // The SDKs look for "has the approval request", and then keep the session open.
@@ -256,9 +252,9 @@ haltgate_decision::stored! {
         160 CheckInScope,
         #[error("period_seconds must be between 10 and 86,400 (one day)")]
         161 CheckInPeriod,
-        #[error("cannot reset the circuit breaker for this scope: the scope must be an agent or a named guard")]
+        #[error("cannot reset the circuit breaker for this scope: the scope must be an agent, a user or a named guard")]
         27 LatchScope,
-        #[error("an API key can be issued only to an agent, or to a sidecar (a proxy that acts for agents) that lists at least one agent")]
+        #[error("the key of a sidecar (a proxy that acts for agents) must list at least one agent")]
         28 ApiKeyHolder,
         #[error("ttl_seconds must be between 3,600 (one hour) and 34,560,000 (400 days)")]
         29 CredentialTtl,
@@ -375,8 +371,6 @@ haltgate_decision::stored! {
         150 TrackedCall(u64),
         #[error("this session has not received the call that the report describes; retry the report if the call may still be in flight")]
         7 Call,
-        #[error("service token {0} not found; run `haltgate access token list` to see the IDs")]
-        80 Token(CredentialId),
         #[error("{0} not found; run `haltgate budget channel list`, or give a URL to create it")]
         193 Channel(String),
         #[error("issuer {0} not found; run `haltgate access issuer list` to see the names")]
@@ -453,10 +447,6 @@ haltgate_decision::stored! {
         26 HaltAlreadyReleased(Scope),
         #[error("the organization has reached the limit of {0} check-in requirements; remove some first")]
         160 TooManyCheckIns(usize),
-        #[error("organization {0} has reached the limit of {1} API keys; revoke some first")]
-        27 TooManyApiKeys(OrganizationId, usize),
-        #[error("{0} has reached the limit of {1} console sessions; end those sessions with `haltgate console revoke`")]
-        28 TooManyConsoleSessions(String, usize),
         #[error("you cannot revoke your own identity; another admin must do it")]
         29 SelfRevocation,
         #[error("cannot revoke this node, because another node was revoked while this request was being processed; check which nodes remain, then try again")]
@@ -489,8 +479,6 @@ haltgate_decision::stored! {
         60 TooManyLimitLayers(RunId, u8),
         #[error("the organization already has {0} erasures of single agents and sessions; erase the older arguments of the whole organization with `haltgate session arguments erase org/ORG --older-than AGE`, which replaces the erasures that it covers")]
         70 TooManyErasures(usize),
-        #[error("the limit of {0} service tokens has been reached; revoke some first")]
-        80 TooManyTokens(usize),
         #[error("cannot delegate, because {0}")]
         140 DelegatorStopped(String),
         #[error("cannot delegate, because the guard's delegation.max_delegation_depth is {0}; make the calls in this session, or raise the limit")]
@@ -527,8 +515,8 @@ haltgate_decision::stored! {
         231 DuplicateIssuer(Keyword),
         #[error("the issuer {0} has reached the limit of {1} users; an admin must delete it and set it again")]
         232 TooManyUsers(Keyword, u32),
-        #[error("you have reached the limit of {0} personal keys; revoke one with `haltgate access api-key revoke`")]
-        233 TooManyPersonalKeys(usize),
+        #[error("{0} has reached the limit of {1} keys of this kind; revoke one with `haltgate access api-key revoke`")]
+        233 TooManyApiKeys(String, usize),
         #[error("your personal keys have opened {0} sessions today (UTC), which is the limit; continue an open session, or ask an operator for an API key")]
         234 TooManyDailySessions(u32),
         #[error("the kill switch is engaged for {0}; an admin must release it before the run can continue in another team")]

@@ -14,7 +14,6 @@ use crate::row::halt::Halt;
 use crate::row::refusal::Refusal;
 use crate::row::session::SessionStatus;
 use crate::row::ticket::Authorization;
-use crate::row::user::User;
 
 haltgate_decision::stored! {
     /// The reply to one command.
@@ -50,14 +49,12 @@ haltgate_decision::stored! {
         13 OtherVersion(u32),
         /// The first request under the two-person rule was recorded. Nothing else changed.
         14 NeedsSecondApprover(CommitPosition),
-        /// An API key, console link or console session was created.
+        /// An API key or login was created.
         15 Issued(Issued),
         /// A bundle was written. These are the new versions of its guards.
         16 Bundle(Vec<u64>, CommitPosition),
         /// The command ran out of steps. The heartbeats of these sessions must be proposed again.
         22 HeartbeatsLeft(Vec<SessionId>),
-        /// A user signed in, and received a login or a console link.
-        23 SignedIn(Box<User>, Issued),
     }
 }
 
@@ -229,7 +226,7 @@ haltgate_decision::stored! {
         6 still_halted_by: Option<String>,
     }
 
-    /// A newly created API key, console link or console session.
+    /// A newly created API key or login.
     pub struct Issued {
         /// The ID of the credential.
         0 id: CredentialId,

@@ -1,9 +1,8 @@
 //! The state that an organization, agent or named guard shares across its sessions. Each of these
 //! scopes is identified by the same `ScopeId` as its balance.
 //!
-//! When a session's circuit breaker trips, it can also block other sessions of its agent or guard
-//! until an operator resets it. Such a scope is called latched. An organization counts its tripped
-//! sessions too, but they never block it.
+//! When a session's circuit breaker trips, it can also block other sessions of its guard, and of
+//! its user or agent, until an operator resets it. Such a scope is called latched.
 //!
 //! A scope is latched in two cases. Either a tripped session still exists and tripped after the
 //! scope's last reset (`tripped` exceeds `unlatched`), or such a session has been deleted and its
@@ -203,10 +202,29 @@ impl Session {
     /// Returns the scopes whose [`ScopeState`] counts this session.
     pub fn scopes(&self) -> Vec<ScopeId> {
         let organization = ScopeId::Organization(self.organization.clone());
-        let mut scopes = vec![organization, self.agent_scope()];
-        if let Some(guard) = &self.guard {
-            scopes.push(ScopeId::Guard(self.organization.clone(), guard.clone()));
-        }
-        scopes
+        [organization, self.agent_scope()]
+            .into_iter()
+            .chain(self.guard_scope())
+            .collect()
+    }
+
+    /// Returns the scopes whose [`ScopeState`] counts this session's trip.
+    pub(crate) fn trip_scopes(&self) -> Vec<ScopeId> {
+        std::iter::once(self.caller_scope())
+            .chain(self.guard_scope())
+            .collect()
+    }
+
+    /// Returns the scope that a trip latches if `latch_scope` is `agent`. This is the user if the
+    /// session has one, because one of an agent's users must not be able to stop the others.
+    pub(crate) fn caller_scope(&self) -> ScopeId {
+        let user = self
+            .user()
+            .map(|user| ScopeId::User(self.organization.clone(), user.clone()));
+        user.unwrap_or_else(|| self.agent_scope())
+    }
+
+    fn guard_scope(&self) -> Option<ScopeId> {
+        Some(ScopeId::Guard(self.organization.clone(), self.guard.clone()?))
     }
 }

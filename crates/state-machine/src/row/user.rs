@@ -15,17 +15,11 @@ use crate::principal::{IssuerRef, Principal};
 
 /// The maximum number of users that one issuer can create, which bounds the stored rows.
 pub const USERS_MAX: u32 = 100_000;
-/// The maximum number of logins per user. One command may have to end all of them.
-pub const LOGINS_MAX: usize = 16;
-/// The maximum number of personal keys per user. One command may have to change all of them.
-pub const PERSONAL_KEYS_MAX: usize = 16;
 /// The maximum number of sessions that a user's personal keys can open per UTC day. Users share an
 /// agent, and one of them must not use up its sessions and runs.
 pub const DAILY_SESSIONS_MAX: u32 = 2_000;
 /// The number of previous teams that are kept. Each registration reads one row for each of them.
 pub const EARLIER_TEAMS_MAX: usize = 16;
-/// The longest lifetime of a login.
-pub const LOGIN_TTL: DurationNs = DurationNs::from_secs(3600);
 
 haltgate_decision::stored! {
     /// A person, as of the last sign-in.
@@ -67,14 +61,12 @@ haltgate_decision::stored! {
         0 user: String,
     }
 
-    /// The part of a login, a personal key or a console session that ties it to a [`User`].
+    /// The part of a login or a personal key that ties it to a [`User`].
     pub struct UserCredential {
         /// The member identity.
         0 member: String,
-        /// The issuer at the time when the credential was created.
+        /// The issuer at the time when the credential was created or refreshed.
         1 issuer: IssuerRef,
-        /// Whether the credential is a personal key, which has none of the user's roles.
-        2 is_personal_key: bool,
     }
 }
 
@@ -84,7 +76,7 @@ impl User {
         member_identity(&self.organization, &self.name)
     }
 
-    /// Returns the holder of the user's logins and console sessions.
+    /// Returns the holder of the user's logins.
     pub fn member(&self) -> Principal {
         Principal {
             organization: Some(self.organization.clone()),

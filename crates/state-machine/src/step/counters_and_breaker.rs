@@ -424,7 +424,7 @@ fn record_trip(
         runs::save(ctx, run)?;
     }
     session.trip = Some(trip);
-    update_scopes(ctx, session, |_, state| {
+    update_scopes(ctx, session.trip_scopes(), |_, state| {
         state.tripped = state.tripped.saturating_add(1)
     })?;
     ctx.emit(Event::Tripped {
@@ -433,14 +433,13 @@ fn record_trip(
     Ok(())
 }
 
-/// Applies a change to the shared state of each scope that counts the session: its organization,
-/// its agent and, if it has one, its named guard.
+/// Applies a change to the shared state of each scope.
 pub(crate) fn update_scopes(
     ctx: &mut ApplyContext<'_>,
-    session: &Session,
+    scopes: Vec<ScopeId>,
     change: impl Fn(&ScopeId, &mut ScopeState),
 ) -> Result<(), Fault> {
-    for scope in session.scopes() {
+    for scope in scopes {
         let mut state = ctx.find_or_default::<ScopeState>(&scope)?;
         change(&scope, &mut state);
         ctx.save_unless_empty(state);

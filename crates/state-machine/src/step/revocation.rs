@@ -1,28 +1,24 @@
-//! The consequences of revoking an identity, a certificate or a service token.
+//! The consequences of revoking an identity, a certificate or an API key.
 
-use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_audit::{Detail, Entry};
 use haltgate_decision::CredentialId;
 
 use crate::apply_context::ApplyContext;
-use crate::row::{
-    Actor, Credential, Fault, Halts, IssuerProposal, Key, PendingAction, Record, Revoked, Timer,
-};
-use crate::step::credential::{self, organization_name};
-use crate::step::{answers, approval, pending_actions};
+use crate::row::{Credential, Fault, Halts, IssuerProposal, Key, PendingAction, Record, Revoked, Timer};
+use crate::step::{answers, approval, credential, pending_actions};
 use crate::work_limit::PAGE_ROWS;
 
 /// Cancels everything that was done with the revoked identity or certificate and has not taken
 /// effect yet. Reinstating the user restores none of it.
 ///
-/// A timer cancels the approvals, release requests and service tokens for which the command has no
-/// steps. Until then, [`pending_actions::check_not_revoked`] blocks the first two. A token is refused
-/// because it has the revocation keys of its issuer, who cannot be reinstated in the meantime.
+/// A timer cancels the actions for which the command has no steps. Until then,
+/// [`pending_actions::check_not_revoked`] blocks them.
 pub(crate) fn cancel_pending_actions(ctx: &mut ApplyContext<'_>, revocation_key: &str) -> Result<(), Fault> {
     // Reinstatement requests and console sessions are few, so cancel all of them now. They sort
-    // directly before the tokens.
+    // next to each other.
     let limited = (
         PendingAction::Reinstatement(String::new()),
-        PendingAction::Token(CredentialId::below_all()),
+        PendingAction::ConsoleSession(CredentialId::above_all()),
     );
     for action in pending_actions::made_with(ctx, revocation_key, limited, usize::MAX)? {
         cancel(ctx, action)?;
@@ -50,10 +46,6 @@ pub(crate) fn cancel_pending_actions(ctx: &mut ApplyContext<'_>, revocation_key:
 }
 
 fn cancel(ctx: &mut ApplyContext<'_>, action: PendingAction) -> Result<(), Fault> {
-    // Revoking one of the user's tokens may already have canceled this action.
-    if ctx.find::<Actor>(&action)?.is_none() {
-        return Ok(());
-    }
     pending_actions::forget(ctx, &action)?;
     match action {
         PendingAction::Approval(id) => approval::cancel_after_revocation(ctx, &id)?,
@@ -71,11 +63,6 @@ fn cancel(ctx: &mut ApplyContext<'_>, action: PendingAction) -> Result<(), Fault
             revoked.reinstate_requested = None;
             ctx.save(revoked);
         }
-        PendingAction::Token(id) => {
-            let token = ctx.require::<Credential>(&id)?;
-            let entry = revoke_token(ctx, token, "its issuer was revoked")?;
-            ctx.record_after(entry);
-        }
         PendingAction::ConsoleSession(id) => {
             let console_session = ctx.require::<Credential>(&id)?;
             credential::remove(ctx, console_session)?;
@@ -84,27 +71,27 @@ fn cancel(ctx: &mut ApplyContext<'_>, action: PendingAction) -> Result<(), Fault
     Ok(())
 }
 
-/// Revokes a service token and cancels its pending actions. Returns the audit entry to record.
-pub(crate) fn revoke_token(
-    ctx: &mut ApplyContext<'_>,
-    token: Record<Credential>,
-    reason: &str,
-) -> Result<Entry, Fault> {
-    let entry = Entry {
-        organization_id: organization_name(token.holder.organization.as_ref()),
-        detail: Detail::CredentialRevoked {
-            id: token.id.to_string(),
-            holder: token.holder.name.clone(),
-        },
-        reason: reason.to_owned(),
-        ..ctx.entry(Kind::TokenRevoked)
-    };
-    cancel_pending_actions(ctx, &token_revocation_key(&token.id))?;
-    credential::revoke(ctx, token)?;
-    Ok(entry)
+/// Revokes an API key and, for a service key, cancels its pending actions.
+pub(crate) fn revoke_key(ctx: &mut ApplyContext<'_>, key: Record<Credential>) -> Result<(), Fault> {
+    if key.is_service_key() {
+        cancel_pending_actions(ctx, &key_revocation_key(&key.id))?;
+    }
+    credential::revoke(ctx, key)
 }
 
-/// Returns the key under which the pending actions of a service token are indexed.
-pub(crate) fn token_revocation_key(id: &CredentialId) -> String {
-    format!("token/{id}")
+/// Adds the details of a key to the audit entry of its revocation.
+pub(crate) fn key_revoked_entry(key: &Record<Credential>, entry: Entry) -> Entry {
+    Entry {
+        organization_id: key.holder.organization_name(),
+        detail: Detail::CredentialRevoked {
+            id: key.id.to_string(),
+            holder: key.holder.name.clone(),
+        },
+        ..entry
+    }
+}
+
+/// Returns the revocation key that stands for a service key.
+pub(crate) fn key_revocation_key(id: &CredentialId) -> String {
+    format!("key/{id}")
 }

@@ -37,7 +37,7 @@ pub(crate) const WORK_PER_COMMAND_MAX: usize = 256;
 
 /// Saves a new session with its indexes, and adds it to the counts of its scopes.
 pub(crate) fn insert(ctx: &mut ApplyContext<'_>, session: Record<Session>) -> Result<(), Fault> {
-    update_scopes(ctx, &session, |_, state| {
+    update_scopes(ctx, session.scopes(), |_, state| {
         state.open = state.open.saturating_add(1);
     })?;
     update_memberships(ctx, &session, ScopeState::enter)?;
@@ -60,7 +60,7 @@ fn update_memberships(
     if session.guard.is_none() {
         return Ok(());
     }
-    update_scopes(ctx, session, |scope, state| {
+    update_scopes(ctx, session.scopes(), |scope, state| {
         if matches!(scope, ScopeId::Agent(..)) {
             for guard in session.guard_names() {
                 change(state, guard);
@@ -125,7 +125,7 @@ pub(crate) fn terminate(
     let [first, last] = [0, u64::MAX].map(|number| Key::Hold(session.id.clone(), number));
     session.has_unreported_calls = ctx.scan(&first, &last, 1)?.first().map(|_| true);
     let now = ctx.now();
-    update_scopes(ctx, &session, |_, state| {
+    update_scopes(ctx, session.scopes(), |_, state| {
         state.open = state.open.saturating_sub(1);
     })?;
     update_memberships(ctx, &session, |state, guard| state.leave(guard, now))?;
@@ -244,7 +244,7 @@ pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize
         _ => now.plus(SESSION_STALE_AFTER),
     };
     if is_stale && session.evicted_until.replace(next_check).is_none() {
-        update_scopes(ctx, &session, |_, state| state.add_evicted(1))?;
+        update_scopes(ctx, session.scopes(), |_, state| state.add_evicted(1))?;
     }
     if is_stale || pruned > 0 {
         ctx.save(session);
@@ -282,7 +282,7 @@ fn clear_eviction(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> 
         return Ok(false);
     };
     ctx.cancel(at, Timer::SessionIdle(session.id.clone()));
-    update_scopes(ctx, session, |_, state| state.add_evicted(-1))?;
+    update_scopes(ctx, session.scopes(), |_, state| state.add_evicted(-1))?;
     Ok(true)
 }
 
@@ -398,13 +398,8 @@ fn ties_agent_to_halt(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool,
 fn remove_tripped(ctx: &mut ApplyContext<'_>, session: &Record<Session>, trip: &Trip) -> Result<(), Fault> {
     let path = GuardPath::for_session(&*ctx.rows, session)?;
     let latches_agent = path.effective().latch_scope == LatchScope::Agent;
-    update_scopes(ctx, session, |scope, state| {
-        let latches = match scope {
-            ScopeId::Guard(..) => true,
-            ScopeId::Agent(..) => latches_agent,
-            ScopeId::Organization(_) | ScopeId::Session(_) => false,
-        };
-        if latches {
+    update_scopes(ctx, session.trip_scopes(), |scope, state| {
+        if latches_agent || matches!(scope, ScopeId::Guard(..)) {
             state.remove_tripped(|| Latch {
                 reason: trip.reason.clone(),
                 at: trip.at,

@@ -1,19 +1,19 @@
 //! Stores [users](crate::row::user), and creates and ends their credentials.
 
-use haltgate_decision::identity::member_identity;
-use haltgate_decision::{CredentialId, Digest, Timestamp};
+use haltgate_decision::identity::{member_identity, parse_user};
+use haltgate_decision::{Digest, Timestamp};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Command, Delegate, PreExec};
 use crate::principal::{Principal, SessionOwner};
-use crate::row::key::user_credential_range;
+use crate::row::key::key_index_range;
 use crate::row::refusal::PreconditionError;
-use crate::row::user::{DAILY_SESSIONS_MAX, LOGINS_MAX, UserCredential};
-use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Read as _, Record, Session, User};
+use crate::row::user::{DAILY_SESSIONS_MAX, UserCredential};
+use crate::row::{Credential, Fault, Key, Read as _, Record, Session, User};
 use crate::scope::{RunId, Scope};
 use crate::step::credential;
 
-/// Returns the user whose login or console credential the caller presented, if it did.
+/// Returns the user whose login the caller presented, if it did.
 pub(crate) fn of_caller(ctx: &ApplyContext<'_>, by: &Principal) -> Result<Option<User>, Fault> {
     ctx.rows
         .sign_in_of(by)?
@@ -77,16 +77,15 @@ pub(crate) fn save(ctx: &mut ApplyContext<'_>, user: User) -> Result<(), Fault> 
     Ok(())
 }
 
-/// Returns a user's logins, personal keys, console links and console sessions.
+/// Returns a user's logins and personal keys.
 pub(crate) fn credentials(ctx: &ApplyContext<'_>, member: &str) -> Result<Vec<Record<Credential>>, Fault> {
-    let mut ids = credential::console_sessions(ctx, member)?;
-    let (first, last) = user_credential_range(member);
-    for (key, _) in ctx.scan(&first, &last, usize::MAX)? {
-        if let Key::UserCredentialIndex(_, id) = key {
-            ids.push(id);
-        }
-    }
-    ids.iter().map(|id| ctx.require(id)).collect()
+    let organization = parse_user(member).and_then(|(organization, _)| organization);
+    let mut all = credential::logins(ctx, member)?;
+    all.extend(credential::in_index(
+        ctx,
+        key_index_range(organization.or(Some("")), Some(member)),
+    )?);
+    Ok(all)
 }
 
 /// Ends the selected credentials of a user permanently.
@@ -107,7 +106,7 @@ pub(crate) fn end_credentials(
     Ok(())
 }
 
-/// Ends a user's logins and console sessions, and suspends personal keys until the next sign-in.
+/// Ends a user's logins, and suspends personal keys until the next sign-in.
 pub(crate) fn suspend(ctx: &mut ApplyContext<'_>, member: &str) -> Result<(), Fault> {
     let id = member.to_owned();
     let mut user = ctx.require::<User>(&id)?;
@@ -142,57 +141,22 @@ pub(crate) fn check_earlier_teams(ctx: &ApplyContext<'_>, session: &Session) -> 
     Ok(())
 }
 
-/// Returns a new personal key or login of a user.
+/// Returns a new credential of a user.
 pub(crate) fn new_credential(
     ctx: &ApplyContext<'_>,
     user: &User,
-    is_personal_key: bool,
+    holder: Principal,
     secret: Digest,
     expires_at: Timestamp,
 ) -> Credential {
     Credential {
-        holder: if is_personal_key {
-            user.key_holder()
-        } else {
-            user.member()
-        },
-        secret,
         issued_by: user.id(),
-        issued_at: ctx.now(),
-        expires_at,
-        console: None,
-        shared_sessions: false,
-        token_access: None,
-        label: None,
-        last_used_at: None,
         user: Some(Box::new(UserCredential {
             member: user.id(),
             issuer: user.issuer.clone(),
-            is_personal_key,
         })),
+        ..Credential::new(holder, secret, ctx.now(), expires_at)
     }
-}
-
-/// Stores a login or a console credential. At the limit, it replaces the oldest of its kind,
-/// because a user who cannot sign in could not end any.
-pub(crate) fn insert_evicting(
-    ctx: &mut ApplyContext<'_>,
-    id: &CredentialId,
-    new: Credential,
-) -> Result<(), Fault> {
-    let mut others = credentials(ctx, &new.holder.name)?;
-    others.retain(|other| !other.is_personal_key() && other.is_login() == new.is_login());
-    let limit = if new.is_login() {
-        LOGINS_MAX
-    } else {
-        CONSOLE_SESSIONS_MAX
-    };
-    if others.len() >= limit
-        && let Some(oldest) = others.into_iter().min_by_key(|other| other.issued_at)
-    {
-        credential::remove(ctx, oldest)?;
-    }
-    credential::insert_for_user(ctx, id, new)
 }
 
 /// Runs `open`, which opens a session. If the caller's credential is a personal key or was delegated

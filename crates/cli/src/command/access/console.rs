@@ -1,6 +1,5 @@
 //! `haltgate console`: opens the web console, creates sign-in links, and signs users out.
 
-use haltgate_client::remote::Remote;
 use haltgate_connection::launch_browser;
 use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole};
 use haltgate_local_node::requests::open_console;
@@ -13,18 +12,25 @@ use crate::args::{Console, ConsoleCommand, Output, RemoteArgs};
 use crate::connection::no_certificate;
 
 pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
-    match (console.command, console.remote) {
+    let remote = match (console.command, console.remote) {
         (Some(ConsoleCommand::Revoke { remote, name, reason }), _) => {
-            sign_out(&remote.connect()?, name, reason, output).await
+            return sign_out(&remote, name, reason, output).await;
         }
-        (None, Some(remote)) if console.link || output == Output::Json => {
-            create_link(&remote, false, output).await
+        (None, remote) => remote.ok_or_else(no_certificate)?,
+    };
+    let wants_link = console.link || output == Output::Json;
+    match &remote.login {
+        // A login cannot open the console by itself, so the user signs in there.
+        Some(login) => {
+            let url = login.profile.console_url.as_ref().unwrap_or(&login.url);
+            if !wants_link && !console.no_browser && output::is_interactive() && url.starts_with("https://") {
+                launch_browser(url);
+            }
+            output.summary(json!({ "url": url }), url);
+            Ok(())
         }
-        (None, Some(remote)) if remote.login.is_some() => {
-            create_link(&remote, !console.no_browser, output).await
-        }
-        (None, Some(remote)) => serve(&remote, console.port, !console.no_browser).await,
-        (None, None) => Err(no_certificate()),
+        None if wants_link => create_link(&remote, output).await,
+        None => serve(&remote, console.port, !console.no_browser).await,
     }
 }
 
@@ -42,11 +48,8 @@ async fn serve(args: &RemoteArgs, port: u16, open_browser: bool) -> Result<(), C
 }
 
 /// Creates a sign-in link and prints it.
-async fn create_link(args: &RemoteArgs, open_browser: bool, output: Output) -> Result<(), CliError> {
+async fn create_link(args: &RemoteArgs, output: Output) -> Result<(), CliError> {
     let link = open_console(&args.connect_as_approver()?).await?;
-    if open_browser && output::is_interactive() && link.url.starts_with("https://") {
-        launch_browser(&link.url);
-    }
     let expires_at = output::utc(link.expires_at_ns);
     let value = json!({ "url": link.url, "expires_at": expires_at });
     output.summary(value, &link.url);
@@ -56,30 +59,22 @@ async fn create_link(args: &RemoteArgs, open_browser: bool, output: Output) -> R
     Ok(())
 }
 
-/// Ends all console sessions of the user `name`, or of the current user if `name` is `None`.
+/// Ends all logins of the user `name`, or of the current user if `name` is `None`.
 async fn sign_out(
-    remote: &Remote,
+    args: &RemoteArgs,
     name: Option<String>,
     reason: Option<String>,
     output: Output,
 ) -> Result<(), CliError> {
-    let (user, ended, log_index) = match name {
-        Some(identity) => {
-            let request = admin::CredentialsEndConsoleRequest {
-                identity: identity.clone(),
-                reason: reason.unwrap_or_else(|| "signed out by an operator".to_owned()),
-            };
-            let response = remote.call(request).await?;
-            (identity, response.ended, response.log_index)
-        }
-        None => {
-            let response = remote.call(admin::CredentialsLeaveConsoleRequest {}).await?;
-            ("you".to_owned(), response.ended, response.log_index)
-        }
+    let user = name.or_else(|| args.identity()).unwrap_or_default();
+    let request = admin::CredentialsSignOutRequest {
+        identity: user.clone(),
+        reason: reason.unwrap_or_default(),
     };
+    let admin::CredentialsSignOutResponse { ended, log_index } = args.connect()?.call(request).await?;
     let message = match ended {
-        true => format!("signed {user} out of the console in all browsers"),
-        false => format!("found no console sessions for {user}"),
+        true => format!("signed {user} out on all devices"),
+        false => format!("found no logins of {user}"),
     };
     output.summary(json!({ "ended": ended, "log_index": log_index }), message);
     Ok(())

@@ -38,9 +38,11 @@ pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
                 reason,
                 two_person,
             };
-            let response = remote.connect()?.call(request).await?;
+            let remote = remote.connect()?;
+            let response = remote.call(request).await?;
             let unconfirmed = not_confirmed(&response.nodes, response.halt_epoch);
             report(output, identity, true, &unconfirmed, response.log_index);
+            super::api_key::warn_of_issued_keys(&remote, identity).await;
         }
         Identity::Reinstate(args) => {
             let ReinstateIdentity {

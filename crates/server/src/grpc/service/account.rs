@@ -1,4 +1,4 @@
-//! The `Account` service, with which signed-in users see their activity and manage personal keys.
+//! The `Account` service, with which signed-in users see their activity.
 //!
 //! No request names a user. Every query is built from the caller's own [`User`] row, so a member
 //! cannot select another user's data.
@@ -16,17 +16,15 @@ use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::proto::haltgate::audit::v1::AuditSession;
 use haltgate_protocol::proto::shackle::v1::AuditEntry;
 use haltgate_search::{AuditIndex, IndexError};
-use haltgate_state_machine::command::SignOut;
 use haltgate_state_machine::query::{self, Page};
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::row::user::User;
 use haltgate_store::StateReader;
 
 use super::audit::{index_problem, query_index};
-use super::{credentials, usage};
+use super::usage;
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::describe_allowed;
-use crate::identity::bearer_credential::ApiKey;
 use crate::state::ServerState;
 use crate::state::cluster_access::log_index;
 
@@ -46,9 +44,7 @@ pub async fn get(
     let user = state.cluster.read(ctx, |view| view.get::<User>(&member)).await?;
     let user = user.filter(|_| ctx.caller.is_signed_in());
     let user = user.ok_or_else(|| state.admission.deny(ctx, "role", describe_allowed(ctx.rpc)))?;
-    let (keys, issuers) = state
-        .cluster
-        .read_local(|view| Ok((query::personal_keys(view, &member)?, query::issuers(view)?)))?;
+    let issuers = state.cluster.read_local(|view| query::issuers(view))?;
     let issuer = issuers.into_iter().find(|(id, _)| id.name == user.issuer.name);
     let settings = issuer.and_then(|(_, issuer)| issuer.login);
     let interval = settings
@@ -67,7 +63,6 @@ pub async fn get(
         sign_in_due_ns: nanoseconds(user.sign_in_deadline(interval)),
         proxy_url: settings.and_then(|login| login.proxy_url).unwrap_or_default(),
         identities: user.identities,
-        keys: keys.iter().map(|(id, key)| admin::credential(id, key)).collect(),
         ..activity
     })
 }
@@ -176,44 +171,4 @@ fn history(index: &AuditIndex, log: &StateReader, own: &Filter) -> Result<Histor
     }
     let denials = newest(Kind::Verdict, Some(Verdict::Deny))?;
     Ok(History { sessions, denials })
-}
-
-/// Issues a personal key. This response is the only place where its secret appears.
-pub async fn issue_key(
-    state: &Arc<ServerState>,
-    ctx: &RequestContext,
-    message: proto::AccountIssueKeyRequest,
-) -> Result<proto::AccountIssueKeyResponse, RpcError> {
-    let key = ApiKey::generate();
-    let command = account::issue_key(&message, ctx.principal(), (key.id.clone(), key.digest()))?;
-    let issued = state.propose(ctx, command).await?;
-    Ok(proto::AccountIssueKeyResponse {
-        key_id: key.id.as_str().to_owned(),
-        key: credentials::reveal(&key, &issued.id)?,
-        expires_at_ns: nanoseconds(issued.expires_at),
-        log_index: issued.position.log_index,
-    })
-}
-
-pub async fn revoke_key(
-    state: &Arc<ServerState>,
-    ctx: &RequestContext,
-    message: proto::AccountRevokeKeyRequest,
-) -> Result<proto::AccountRevokeKeyResponse, RpcError> {
-    let command = account::revoke_key(message, ctx.principal())?;
-    let log_index = state.propose(ctx, command).await?.log_index;
-    Ok(proto::AccountRevokeKeyResponse { log_index })
-}
-
-pub async fn sign_out(
-    state: &Arc<ServerState>,
-    ctx: &RequestContext,
-    _: proto::AccountSignOutRequest,
-) -> Result<proto::AccountSignOutResponse, RpcError> {
-    let log_index = state
-        .propose(ctx, SignOut { by: ctx.principal() })
-        .await?
-        .log_index;
-    state.cluster.wait_applied(ctx, log_index).await;
-    Ok(proto::AccountSignOutResponse { log_index })
 }

@@ -1,17 +1,13 @@
-//! The `Credentials` service, which manages API keys and console sessions.
-//!
-//! The cluster stores only a digest of each secret. A console session is a user's login to the web
-//! console, and it starts with a single-use sign-in link.
+//! The `Credentials` service, which manages API keys and logins. The cluster stores only a digest
+//! of each secret.
 
 use std::sync::Arc;
 
 use haltgate_conversions::admin;
-use haltgate_conversions::pagination::organization_page;
-use haltgate_decision::identity::Identity;
-use haltgate_decision::{CredentialId, Timestamp};
+use haltgate_decision::Timestamp;
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
-use haltgate_protocol::{Code, RpcError, ValidationError};
-use haltgate_state_machine::command::{EndConsole, OpenConsole, Principal};
+use haltgate_protocol::{Code, RpcError};
+use haltgate_state_machine::command::OpenConsole;
 use haltgate_state_machine::query;
 
 use crate::auth::admission::RequestContext;
@@ -25,30 +21,23 @@ pub async fn issue(
     ctx: &RequestContext,
     message: proto::CredentialsIssueRequest,
 ) -> Result<proto::CredentialsIssueResponse, RpcError> {
-    let holder = Identity::for_api_key(&message.identity, &message.agents)
-        .map_err(|error| ValidationError::new("identity", error.to_string()))?;
     let key = ApiKey::generate();
-    let stored = (key.id.clone(), key.digest());
-    let command = admin::issue_credential(&message, ctx.principal(), Principal::from(&holder), stored)?;
+    let command = admin::issue_credential(&message, ctx.principal(), (key.id.clone(), key.digest()))?;
     let issued = state.propose(ctx, command).await?;
+    // A retry returns the key of the first attempt, whose secret is no longer known.
+    if issued.id != key.id {
+        let reason = format!(
+            "this request already created the API key {}, whose secret cannot be displayed again; revoke it and issue a new one",
+            issued.id
+        );
+        return Err(RpcError::new(Code::FailedPrecondition, reason));
+    }
     Ok(proto::CredentialsIssueResponse {
         key_id: key.id.as_str().to_owned(),
-        key: reveal(&key, &issued.id)?,
+        key: key.expose(),
         expires_at_ns: haltgate_protocol::agent::nanoseconds(issued.expires_at),
         log_index: issued.position.log_index,
     })
-}
-
-/// Returns the text of a new key. A retry has `issued` the key of the first attempt instead, whose
-/// secret is no longer known.
-pub(super) fn reveal(key: &ApiKey, issued: &CredentialId) -> Result<String, RpcError> {
-    if *issued == key.id {
-        return Ok(key.expose());
-    }
-    let reason = format!(
-        "this request already created the API key {issued}, whose secret cannot be displayed again; revoke it and issue a new one"
-    );
-    Err(RpcError::new(Code::FailedPrecondition, reason))
 }
 
 pub async fn list(
@@ -56,15 +45,22 @@ pub async fn list(
     ctx: &RequestContext,
     message: proto::CredentialsListRequest,
 ) -> Result<proto::CredentialsListResponse, RpcError> {
-    let page = organization_page(message.page_size, &message.page_token, CredentialId::parse)?;
-    let principal = ctx.principal();
-    let (listed, log_index) = state
+    let (page, principal) = (admin::credential_page(&message)?, ctx.principal());
+    let (mut listed, log_index) = state
         .cluster
         .read_at(ctx, |view, _| query::credentials(view, &principal, page))
         .await?;
+    if !message.issued_by.is_empty() {
+        let issuer = admin::normalize_revocation_key(&message.issued_by);
+        listed.items.retain(|(_, key)| {
+            key.issued_with.contains(&issuer) && key.holder.revocation_keys().all(|own| own != issuer)
+        });
+    }
     Ok(proto::CredentialsListResponse {
         credentials: listed.map_items(admin::credential),
-        next_page_token: super::organization_page_token(listed.next),
+        next_page_token: listed.next.map_or(String::new(), |(organization, group, id)| {
+            format!("{organization}/{group}/{id}")
+        }),
         log_index,
     })
 }
@@ -76,6 +72,7 @@ pub async fn revoke(
 ) -> Result<proto::CredentialsRevokeResponse, RpcError> {
     let command = admin::revoke_credential(&message, ctx.principal())?;
     let log_index = state.propose(ctx, command).await?.log_index;
+    state.cluster.wait_applied(ctx, log_index).await;
     Ok(proto::CredentialsRevokeResponse { log_index })
 }
 
@@ -93,13 +90,11 @@ pub async fn open_console(
     // The console session must not outlive the certificate that opened it.
     let until = match &ctx.caller.credential {
         PresentedCredential::Certificate { not_after, .. } => u64::try_from(*not_after).ok(),
-        PresentedCredential::Absent
-        | PresentedCredential::Jwt(_)
-        | PresentedCredential::ApiKey(..)
-        | PresentedCredential::Token(..)
-        | PresentedCredential::Login(_)
-        | PresentedCredential::Delegation(..)
-        | PresentedCredential::Console(..) => None,
+        PresentedCredential::Console(_) => None,
+        _ => {
+            let reason = format!("only a certificate can create a console link; sign in at {url}/console");
+            return Err(state.admission.deny(ctx, "role", reason));
+        }
     };
     let token = ConsoleToken::generate();
     let command = OpenConsole {
@@ -120,40 +115,18 @@ pub async fn open_console(
     })
 }
 
-/// Signs the caller out by ending the console session that authenticated this request.
-pub async fn leave_console(
+pub async fn sign_out(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
-    _: proto::CredentialsLeaveConsoleRequest,
-) -> Result<proto::CredentialsLeaveConsoleResponse, RpcError> {
-    let command = EndConsole {
-        by: ctx.principal(),
-        user: Principal::from(&ctx.identity),
-        only: ctx.principal().credential,
-        reason: "signed out".to_owned(),
-    };
-    let position = state.propose(ctx, command).await?;
+    message: proto::CredentialsSignOutRequest,
+) -> Result<proto::CredentialsSignOutResponse, RpcError> {
+    let position = state
+        .propose(ctx, admin::sign_out(message, ctx.principal())?)
+        .await?;
     state.cluster.wait_applied(ctx, position.log_index).await;
-    Ok(proto::CredentialsLeaveConsoleResponse {
+    Ok(proto::CredentialsSignOutResponse {
         log_index: position.log_index,
-        // The sequence number is 0 if no audit entry was written, because no session ended.
-        ended: position.sequence > 0,
-    })
-}
-
-/// Ends the console sessions of the user that the message names.
-pub async fn end_console(
-    state: &Arc<ServerState>,
-    ctx: &RequestContext,
-    message: proto::CredentialsEndConsoleRequest,
-) -> Result<proto::CredentialsEndConsoleResponse, RpcError> {
-    let user = Identity::parse_user(&message.identity)
-        .map_err(|error| ValidationError::new("identity", error.to_string()))?;
-    let command = admin::end_console(&message, ctx.principal(), Principal::from(&user))?;
-    let position = state.propose(ctx, command).await?;
-    Ok(proto::CredentialsEndConsoleResponse {
-        log_index: position.log_index,
-        // As above, an audit entry is written only if a session ended.
+        // The sequence number is 0 if no audit entry was written, because no login ended.
         ended: position.sequence > 0,
     })
 }

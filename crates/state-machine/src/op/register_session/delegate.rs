@@ -282,25 +282,17 @@ fn issue_credential(
             command.expires_at_most.unwrap_or(Timestamp::MAX),
         ),
     };
-    let credential = Credential {
-        holder: Principal {
-            agents: vec![AgentPattern::Delegated(child.clone())],
-            credential: api_key,
-            ..by.clone()
-        },
-        secret,
-        issued_by: by.name.clone(),
-        issued_at: ctx.now(),
-        expires_at: expires_at
-            .plus(crate::row::call::LATE_REPORT_PERIOD)
-            .min(latest_expiry),
-        console: None,
-        shared_sessions: false,
-        token_access: None,
-        label: None,
-        last_used_at: None,
-        user: None,
+    let holder = Principal {
+        agents: vec![AgentPattern::Delegated(child.clone())],
+        credential: api_key,
+        ..by.clone()
     };
-    ctx.save(Record::new(id, credential));
+    let expires_at = expires_at
+        .plus(crate::row::call::LATE_REPORT_PERIOD)
+        .min(latest_expiry);
+    ctx.save(Record::new(
+        id,
+        Credential::new(holder, secret, ctx.now(), expires_at),
+    ));
     Ok(())
 }

@@ -140,7 +140,7 @@ fn bypass_warnings(rows: &impl Rows, by: &Principal, budget: &Budget) -> Result<
         organization: id.organization.clone(),
         ..by.clone()
     };
-    let keys = query::credentials(
+    let mut keys = query::credentials(
         rows,
         &reader,
         Page {
@@ -148,6 +148,7 @@ fn bypass_warnings(rows: &impl Rows, by: &Principal, budget: &Budget) -> Result<
             after: None,
         },
     )?;
+    keys.items.retain(|(_, key)| !key.is_service_key());
     let may_have_key = |test: &dyn Fn(&Credential) -> bool| {
         keys.next.is_some() || keys.items.iter().any(|(_, key)| test(key))
     };

@@ -1,0 +1,101 @@
+//! The pages on which a user answers a request of the CLI to sign in or to confirm an action.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use haltgate_protocol::RpcError;
+use maud::html;
+
+use crate::pages::sign_in::{issuer_buttons, standalone_page};
+use crate::view::widgets::{PropertyList, Tone, banner, code_block};
+
+/// The path at which a user types the code of `haltgate login`.
+pub const CODE_PATH: &str = "/console/login";
+/// The path of the links with which a user confirms an action.
+pub const CONFIRM_PATH: &str = "/console/confirm";
+
+/// The contents of [`request_page`].
+#[derive(Debug)]
+pub struct RequestPage<'a> {
+    /// The code that the user's terminal shows.
+    pub code: &'a str,
+    /// The IP address that sent the request.
+    pub address: &'a str,
+    /// The IP address of the browser.
+    pub browser_address: &'a str,
+    /// The RPC and the details of the action to confirm, or `None` for a new login.
+    pub action: Option<(&'a str, &'a str)>,
+    /// The name and the host of each issuer that the user can continue with.
+    pub issuers: &'a [(&'a str, &'a str)],
+    /// The value with which the links to the issuers show that they come from this page.
+    pub proof: &'a str,
+}
+
+/// Returns the form for the code, with the reason why the previous one was refused.
+pub fn code_page(failure: Option<&RpcError>) -> Response {
+    let content = html! {
+        h1 { "Sign in to the CLI" }
+        @if let Some(failure) = failure { (banner(Tone::Bad, &failure.message)) }
+        form method="post" action=(CODE_PATH) {
+            label {
+                "Code from your terminal"
+                input name="code" placeholder="XXXX-XXXX" required autofocus autocomplete="off" autocapitalize="characters";
+            }
+            p { button.primary { "Continue" } }
+        }
+        p.quiet { "Never type a code that someone else gave you. That would sign them in with your name." }
+    };
+    standalone_page(status(failure), "Sign in", content)
+}
+
+/// Returns the page that says what a request grants and who sent it.
+pub fn request_page(page: &RequestPage<'_>) -> Response {
+    let title = page
+        .action
+        .map_or("Sign in on this machine?", |(method, _)| match method {
+            "Approvals/Decide" => "Answer this approval request?",
+            "Halts/Release" => "Release this halt?",
+            "Credentials/Issue" => "Issue this API key?",
+            "Identities/Reinstate" => "Reinstate this identity?",
+            "Issuers/Set" => "Trust this issuer?",
+            _ => "Allow changes from the CLI?",
+        });
+    let properties = PropertyList::default()
+        .optional("Request", page.action.map(|(method, _)| method))
+        .row("From the address", page.address)
+        .row("Code", page.code);
+    let content = html! {
+        h1 { (title) }
+        (properties)
+        @if page.address != page.browser_address {
+            (banner(Tone::Warning, html! { "The request comes from another address than this browser, which has " (page.browser_address) "." }))
+        }
+        @if let Some((_, details)) = page.action {
+            @if !details.is_empty() { (code_block(details)) }
+            p { "For the next 15 minutes, that login can also change budgets, guards and other settings with your roles." }
+        } @else {
+            p {
+                "That machine can then run agents in your name, and use your roles to read data and stop agents. "
+                "Other changes need your confirmation in a browser."
+            }
+        }
+        p { strong { "Continue only if you have just run the command, and your terminal shows this code." } }
+        (issuer_buttons("Continue", page.issuers, page.proof))
+    };
+    standalone_page(StatusCode::OK, title, content)
+}
+
+/// Returns the last page that the browser shows for a request.
+pub fn return_to_terminal(failure: Option<&RpcError>) -> Response {
+    let content = html! {
+        h1 { "Return to your terminal" }
+        @match failure {
+            Some(failure) => { (banner(Tone::Bad, &failure.message)) }
+            None => { p { "It shows the result. You can close this page." } }
+        }
+    };
+    standalone_page(status(failure), "Return to your terminal", content)
+}
+
+fn status(failure: Option<&RpcError>) -> StatusCode {
+    failure.map_or(StatusCode::OK, |failure| haltgate_http_api::status(failure.code))
+}
