@@ -6,16 +6,18 @@ Example:
         cluster.call(issuer.pod_token("payments"))
         cluster.set_issuer("company", issuer.login_settings())
         issuer.add_user("ada", groups=["operators"])
-        login_token = cluster.sign_in("ada")["access_token"]
+        login_token = cluster.sign_in("ada")["token"]
 
-There are no forms. Opening an authorization link or a device link signs in `issuer.current_user`.
+There are no forms. Opening an authorization link signs in `issuer.current_user`.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
+import html
 import json
+import re
 import secrets
 import shutil
 import ssl
@@ -25,11 +27,11 @@ import threading
 import time
 from collections import Counter
 from contextlib import closing
-from http.client import HTTPSConnection
+from http.client import HTTPConnection, HTTPSConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, urlencode, urljoin, urlsplit
 
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
@@ -39,7 +41,6 @@ from support.local_cluster import LocalCluster
 from support.paths import BINARY
 
 AUDIENCE, CLIENT_ID = "haltgate", "haltgate-login"
-DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 ROLES = {
     "approvers": "approver",
     "operators": "operator",
@@ -153,53 +154,29 @@ class MockIssuer(ThreadingHTTPServer):
         self._grants[secret] = fields
         return secret
 
-    def token_request(self, user: str) -> dict[str, str]:
-        """Returns a body for `/v1/oauth/token` with a new authorization code of `user`."""
-        shared = {"nonce": secrets.token_hex(16), "redirect_uri": "http://127.0.0.1:1/callback"}
-        verifier = secrets.token_hex(32)
-        code = self.grant(user=user, code_challenge=pkce_challenge(verifier), **shared)
-        form = {"grant_type": "authorization_code", "code": code, "code_verifier": verifier}
-        return form | shared
-
     def respond(self, path: str, fields: dict[str, str], bearer: str) -> tuple[int, Any]:
         """Returns the status, and either the body or the target of a redirect."""
         self.requests[path] += 1
         if self.is_down:
             return 503, {}
         if path == "/.well-known/openid-configuration":
-            names = ["authorization", "token", "userinfo", "device_authorization"]
+            names = ["authorization", "token", "userinfo"]
             endpoints = {f"{name}_endpoint": f"{self.url}/{name}" for name in names}
             return 200, {"issuer": self.url, "jwks_uri": f"{self.url}/keys", **endpoints}
         if path == "/keys":
             modulus = base64url(self._key.public_key().public_numbers().n.to_bytes(256, "big"))
             return 200, {"keys": [{"kty": "RSA", "kid": self.key_id, "n": modulus, "e": "AQAB"}]}
         if path == "/authorization":
-            result = {"error": "access_denied"}
-            if self.current_user in self.users:
-                result = {"code": self.grant(user=self.current_user, **fields)}
+            result = {"error": "access_denied", "error_description": "No such user"}
+            if (user := fields.pop("login_hint", self.current_user)) in self.users:
+                result = {"code": self.grant(user=user, **fields)}
             return 303, f"{fields['redirect_uri']}?{urlencode(result | {'state': fields['state']})}"
-        if path == "/device_authorization":
-            code = self.grant()
-            return 200, {
-                "device_code": code,
-                "user_code": "ABCD-EFGH",
-                "verification_uri": f"{self.url}/device",
-                "verification_uri_complete": f"{self.url}/device?code={code}",
-                "expires_in": 600,
-                "interval": 1,
-            }
-        if path == "/device":
-            self._grants[fields["code"]]["user"] = self.current_user
-            return 200, {}
         if path == "/userinfo":
             return 200, self.users[self._grants[bearer]["user"]]
         return self._exchange(fields) if path == "/token" else (404, {})
 
     def _exchange(self, form: dict[str, str]) -> tuple[int, Any]:
-        secret = form.get("code") or form.get("device_code") or form["refresh_token"]
-        if self._grants.get(secret) == {}:
-            return 400, {"error": "authorization_pending"}
-        grant = self._grants.pop(secret, {})
+        grant = self._grants.pop(form.get("code") or form["refresh_token"], {})
         is_valid = "code" not in form or (
             grant.get("code_challenge") == pkce_challenge(form["code_verifier"])
             and grant["redirect_uri"] == form["redirect_uri"]
@@ -287,16 +264,57 @@ class IssuerCluster(ClusterAdmin):
         call = {"session_key": "run", "tool": "search", "params": {"query": secrets.token_hex(4)}}
         return self.request("/v1/calls", call | fields, token, node)
 
-    def try_sign_in(self, user: str, node: int = 0, **changes: str) -> HttpResponse:
-        """Exchanges a new authorization code of `user` for a login."""
-        form = self.issuer.token_request(user)
-        return self.request("/v1/oauth/token", form | changes, node=node)
+    def try_sign_in(self, user: str, node: int = 0) -> HttpResponse:
+        """Signs `user` in as `haltgate login` does. A successful response has the `token`."""
+        started = self.request("/v1/login", {}, node=node)
+        if started.status != 200:
+            return started
+        token, code = started.body["token"], started.body["code"]
+        Browser(self.ca, user).answer(started.body["url"], code)
+        response = self.request(f"/v1/login/poll?code={code}", {}, token, node)
+        if response.status == 200:
+            response.body["token"] = token
+        return response
 
     def sign_in(self, user: str, node: int = 0) -> Any:
-        """Returns the token response of a successful sign-in."""
+        """Returns the token and the profile of a successful sign-in."""
         response = self.try_sign_in(user, node)
         assert response.status == 200, response.body
         return response.body
+
+
+class Browser:
+    """A browser whose user is signed in to a `MockIssuer` as `user`, or as its current user."""
+
+    def __init__(self, ca: str, user: str = "") -> None:
+        self.tls, self.user, self.cookies = ssl.create_default_context(cafile=ca), user, {"": ""}
+
+    def open(self, url: str, form: dict[str, str] | None = None, **headers: str) -> HttpResponse:
+        """Loads a page, and follows its redirects."""
+        parts = urlsplit(url)
+        query = parts.query + (f"&login_hint={self.user}" if self.user and "client_id" in url else "")
+        connection = HTTPConnection(parts.netloc, timeout=60)
+        if parts.scheme == "https":
+            connection = HTTPSConnection(parts.netloc, context=self.tls, timeout=60)
+        sent = {name.replace("_", "-"): value for name, value in headers.items()}
+        sent["cookie"] = "; ".join(f"{name}={text}" for name, text in self.cookies.items() if text)
+        with closing(connection):
+            body = form and urlencode(form)
+            connection.request("POST" if form else "GET", f"{parts.path}?{query}", body or None, sent)
+            response = connection.getresponse()
+            text = html.unescape(response.read().decode())
+        for line in response.headers.get_all("set-cookie", []):
+            name, _, value = line.split(";")[0].partition("=")
+            self.cookies[name] = value
+        if target := response.headers.get("location"):
+            return self.open(urljoin(url, target))
+        return HttpResponse(response.status, response.headers, text)
+
+    def answer(self, url: str, code: str = "", issuer: str = "") -> HttpResponse:
+        """Opens the page that the CLI printed, types the code of a login, and continues."""
+        page = self.open(url, {"code": code} if url.endswith("/login") else None)
+        link = re.search(rf'href="(/console/oidc\?issuer={issuer}[^"]*)"', page.body)
+        return self.open(urljoin(url, link[1])) if link else page
 
 
 def add_second_admin(directory: Path) -> None:
