@@ -80,6 +80,12 @@ class MockIssuer(ThreadingHTTPServer):
         self.current_user = ""
         self.is_down = False
         self.refresh_returns_id_token = True
+        self.sends_refresh_tokens = True
+        self.refresh_tokens: list[str] = []
+        """All refresh tokens that the issuer has sent."""
+        self.scopes_supported: list[str] | None = None
+        self.grant_changes: dict[str, str] = {}
+        """The fields of authorization requests that an attacker replaces."""
         self.requests: Counter[str] = Counter()
         """The number of requests for each path, such as `/keys`."""
         self._grants: dict[str, dict[str, str]] = {}
@@ -162,14 +168,17 @@ class MockIssuer(ThreadingHTTPServer):
         if path == "/.well-known/openid-configuration":
             names = ["authorization", "token", "userinfo"]
             endpoints = {f"{name}_endpoint": f"{self.url}/{name}" for name in names}
-            return 200, {"issuer": self.url, "jwks_uri": f"{self.url}/keys", **endpoints}
+            scopes = {"scopes_supported": self.scopes_supported} if self.scopes_supported else {}
+            return 200, {"issuer": self.url, "jwks_uri": f"{self.url}/keys", **endpoints, **scopes}
         if path == "/keys":
             modulus = base64url(self._key.public_key().public_numbers().n.to_bytes(256, "big"))
             return 200, {"keys": [{"kty": "RSA", "kid": self.key_id, "n": modulus, "e": "AQAB"}]}
         if path == "/authorization":
             result = {"error": "access_denied", "error_description": "No such user"}
-            if (user := fields.pop("login_hint", self.current_user)) in self.users:
-                result = {"code": self.grant(user=user, **fields)}
+            if self.scopes_supported and set(fields["scope"].split()) - set(self.scopes_supported):
+                result = {"error": "invalid_scope"}
+            elif (user := fields.pop("login_hint", self.current_user)) in self.users:
+                result = {"code": self.grant(user=user, **fields | self.grant_changes)}
             return 303, f"{fields['redirect_uri']}?{urlencode(result | {'state': fields['state']})}"
         if path == "/userinfo":
             return 200, self.users[self._grants[bearer]["user"]]
@@ -184,7 +193,10 @@ class MockIssuer(ThreadingHTTPServer):
         user = grant.get("user", "")
         if not is_valid or user not in self.users:
             return 400, {"error": "invalid_grant"}
-        tokens = {"access_token": self.grant(user=user), "refresh_token": self.grant(user=user)}
+        tokens = {"access_token": self.grant(user=user)}
+        if self.sends_refresh_tokens:
+            tokens["refresh_token"] = self.grant(user=user)
+            self.refresh_tokens.append(tokens["refresh_token"])
         if self.refresh_returns_id_token or "refresh_token" not in form:
             tokens["id_token"] = self.token(
                 aud=CLIENT_ID, nonce=grant.get("nonce"), **self.users[user]
@@ -244,12 +256,26 @@ class IssuerCluster(ClusterAdmin):
     def set_issuer(self, name: str, settings: str) -> None:
         set_issuer(self.directory, self.endpoints, name, settings)
 
-    def request(self, path: str, body: Any = None, token: str = "", node: int = 0) -> HttpResponse:
+    def make_refresh_due(self, **changes: Any) -> None:
+        """Makes all logins need a refresh, by removing a role from the issuer `company`.
+
+        `changes` are those of its current settings. Personal keys are not affected.
+        """
+        settings = self.issuer.login_settings(**changes)
+        extra = to_toml({"claim": "groups", "value": "extra", "role": "cluster/auditor"})
+        self.set_issuer("company", settings.replace("roles = [", f"roles = [{extra}, "))
+        self.set_issuer("company", settings)
+
+    def request(
+        self, path: str, body: Any = None, token: str = "", node: int = 0, **extra: str
+    ) -> HttpResponse:
         """Sends a request to the node with this index. It is a POST request if it has a body."""
         headers = {"idempotency-key": secrets.token_hex(16), "content-type": "application/json"}
+        headers |= {name.replace("_", "-"): value for name, value in extra.items()}
         if token:
             headers["authorization"] = f"Bearer {token}"
-        method, payload = ("GET", None) if body is None else ("POST", json.dumps(body))
+        method = "GET" if body is None else "POST"
+        payload = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
         with closing(HTTPSConnection(self.https[node], context=self.tls, timeout=60)) as connection:
             connection.request(method, path, payload, headers)
             response = connection.getresponse()
@@ -282,25 +308,39 @@ class IssuerCluster(ClusterAdmin):
         assert response.status == 200, response.body
         return response.body
 
+    def personal_key(self, login_token: str) -> str:
+        response = self.request("/v1/admin/credentials/issue", {"ttl_seconds": 3600}, login_token)
+        assert response.status == 200, response.body
+        return str(response.body["key"])
+
 
 class Browser:
-    """A browser whose user is signed in to a `MockIssuer` as `user`, or as its current user."""
+    """A browser whose user is signed in to a `MockIssuer` as `user`, or as its current user.
+
+    Each browser has its own loopback address, because a node limits the requests of an address.
+    """
 
     def __init__(self, ca: str, user: str = "") -> None:
         self.tls, self.user, self.cookies = ssl.create_default_context(cafile=ca), user, {"": ""}
+        self.address = "127." + ".".join(str(1 + secrets.randbelow(254)) for _ in range(3))
 
     def open(self, url: str, form: dict[str, str] | None = None, **headers: str) -> HttpResponse:
         """Loads a page, and follows its redirects."""
         parts = urlsplit(url)
-        query = parts.query + (f"&login_hint={self.user}" if self.user and "client_id" in url else "")
-        connection = HTTPConnection(parts.netloc, timeout=60)
+        query = parts.query + (
+            f"&login_hint={self.user}" if self.user and "client_id" in url else ""
+        )
+        options: dict[str, Any] = {"timeout": 60, "source_address": (self.address, 0)}
+        connection = HTTPConnection(parts.netloc, **options)
         if parts.scheme == "https":
-            connection = HTTPSConnection(parts.netloc, context=self.tls, timeout=60)
+            connection = HTTPSConnection(parts.netloc, context=self.tls, **options)
         sent = {name.replace("_", "-"): value for name, value in headers.items()}
         sent["cookie"] = "; ".join(f"{name}={text}" for name, text in self.cookies.items() if text)
         with closing(connection):
             body = form and urlencode(form)
-            connection.request("POST" if form else "GET", f"{parts.path}?{query}", body or None, sent)
+            connection.request(
+                "POST" if form else "GET", f"{parts.path}?{query}", body or None, sent
+            )
             response = connection.getresponse()
             text = html.unescape(response.read().decode())
         for line in response.headers.get_all("set-cookie", []):

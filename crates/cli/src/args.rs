@@ -174,7 +174,7 @@ pub enum Command {
     /// The login refreshes itself. See docs/how-to/sign-in.md.
     #[command(after_help = examples![
         "haltgate login https://haltgate.example.com",
-        "haltgate login https://10.0.0.1:8443 --ca ca.crt --device",
+        "haltgate login https://10.0.0.1:8443 --ca ca.crt",
     ])]
     Login(Login),
     /// Sign out of a cluster on this machine.
@@ -331,7 +331,7 @@ pub enum Command {
     ])]
     Audit(Audit),
 
-    /// Manage API keys, service tokens, issuers and certificates.
+    /// Manage API keys, issuers and certificates.
     #[command(subcommand, after_help = examples!["haltgate access api-key issue org/acme/agent/bot-1"])]
     Access(Access),
     /// Create, change, back up and restore a cluster.

@@ -4,7 +4,7 @@
 //! own commands send it. The *agent key* is a personal key, which can only make calls. Coding
 //! agents receive that key.
 //!
-//! The key works only while the issuer vouches for the user. A node asks the issuer when it sees the
+//! The key works only while the issuer accepts the user. A node asks the issuer when it sees the
 //! login token, so using either credential *checks in* with that token from time to time.
 
 mod api;

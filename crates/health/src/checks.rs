@@ -16,8 +16,7 @@ use haltgate_terminal::output;
 use crate::problem::Problem;
 use crate::status;
 
-/// API keys and service tokens that expire within this period are reported, so a weekly check finds
-/// them in time.
+/// API keys that expire within this period are reported, so a weekly check finds them in time.
 const KEY_EXPIRY_WARNING: Duration = Duration::from_secs(7 * 86_400);
 /// An agent that has made no call for this long is either unused or bypassing Haltgate.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(86_400);

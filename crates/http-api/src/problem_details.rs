@@ -50,7 +50,7 @@ const fn describe(code: Code) -> (StatusCode, &'static str, &'static str) {
         Code::Unauthenticated => (
             StatusCode::UNAUTHORIZED,
             "Authentication required",
-            "Send `Authorization: Bearer hg_…` with a valid API key (see `haltgate access api-key issue`) or, for the admin API, a service token (see `haltgate access token issue`), or present a client certificate.",
+            "Send `Authorization: Bearer hg_…` with a valid API key (see `haltgate access api-key issue`), or present a client certificate.",
         ),
         Code::PermissionDenied => (
             StatusCode::FORBIDDEN,

@@ -131,27 +131,13 @@ pub(super) fn address_signals(word: &str, context: &Context<'_>) -> Signals {
     (parse(word).signals_in(context) & (MENTION_SIGNALS | Signal::HaltgateAccess)) | sign_in_signals(word)
 }
 
-/// Returns `haltgate.access` if a URL starts a sign-in to Haltgate, which the user's browser could
-/// complete without asking. Many other services also have `/v1/oauth/token`, so it does not count.
+/// Returns `haltgate.access` for a page on which the user's browser signs in or confirms an action.
 fn sign_in_signals(url: &str) -> Signals {
-    let (path, query) = url.split_once('?').unwrap_or((url, ""));
-    let is_route = ["/v1/oauth/device", "/v1/oauth/issuers", "/console/oidc"]
-        .into_iter()
-        .any(|route| path.ends_with(route));
-    let is_login_callback = |uri: &str| {
-        let uri = uri.to_ascii_lowercase().replace("%3a", ":").replace("%2f", "/");
-        let port_and_path = uri
-            .strip_prefix("http://127.0.0.1")
-            .and_then(|rest| rest.split_once('/'));
-        port_and_path.is_some_and(|(_, path)| path.starts_with("callback/"))
-    };
-    let mut redirects = query
-        .split('&')
-        .filter_map(|pair| pair.strip_prefix("redirect_uri="));
+    let (path, _) = url.split_once('?').unwrap_or((url, ""));
     let mut found = Signals::default();
     found.insert_if(
         Signal::HaltgateAccess,
-        is_route || redirects.any(is_login_callback),
+        path.ends_with("/console/oidc") || path.ends_with("/console/confirm"),
     );
     found
 }

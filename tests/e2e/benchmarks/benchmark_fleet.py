@@ -69,7 +69,9 @@ def main(stack: ExitStack, options: argparse.Namespace) -> bool:
     print(f"the cluster and the agents' events are in {cluster.directory}")
     for organization in "org/acme", "org/other":
         cluster.set_budget(organization, "1000000")
-    pager = cluster.cli("access", "token", "issue", "pager", "--halts-only")["token"]
+    pager = cluster.cli("access", "api-key", "issue", "cluster/operator/pager", "--halts-only")[
+        "key"
+    ]
 
     run = Run(stack, cluster, options)
     run.observe(options.start_seconds)

@@ -131,7 +131,7 @@ def test_prune_needs_an_issuers_table_and_keeps_the_issuer_of_the_chart(user: Us
     assert list(statuses(user)) == ["helm-chart"]
 
 
-def test_service_token_sets_an_issuer_only_if_it_may_issue_keys() -> None:
+def test_service_key_sets_an_issuer_only_with_all_rights_of_an_admin() -> None:
     with MockIssuer() as issuer, IssuerCluster(issuer) as cluster:
         settings = {
             "url": issuer.url,
@@ -141,13 +141,15 @@ def test_service_token_sets_an_issuer_only_if_it_may_issue_keys() -> None:
             "agent": "pod",
         }
 
-        def send(action: str, token: Any, **body: Any) -> int:
+        def send(action: str, key: Any, **body: Any) -> int:
             path = f"/v1/admin/issuers/{action}"
-            return cluster.request(path, {"name": "pods", **body}, token["token"]).status
+            return cluster.request(path, {"name": "pods", **body}, key["key"]).status
 
-        issue = ["access", "token", "issue", "--role=admin"]
-        limited, full = cluster.cli(*issue, "a"), cluster.cli(*issue, "b", "--allow-api-keys")
+        issue = ["access", "api-key", "issue"]
         pod = issuer.pod_token("payments")
-        assert (send("set", limited, issuer=settings), cluster.call(pod).status) == (403, 401)
+        for options in ["cluster/operator/a"], ["cluster/admin/b", "--halts-only"]:
+            limited = cluster.cli(*issue, *options)
+            assert (send("set", limited, issuer=settings), cluster.call(pod).status) == (403, 401)
+        full = cluster.cli(*issue, "cluster/admin/c")
         assert (send("set", full, issuer=settings), cluster.call(pod).status) == (200, 200)
-        assert (send("delete", limited), cluster.call(pod).status) == (200, 401)
+        assert (send("delete", full), cluster.call(pod).status) == (200, 401)

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
+from support.browser_command import run_with_browser
 from support.coding_agents import AGENTS, Agent
 from support.developer import Developer, company_proxy
 from support.issuer import IssuerCluster, MockIssuer
@@ -53,7 +53,9 @@ def developer(company: IssuerCluster, tmp_path: Path) -> Iterator[Developer]:
     company.issuer.current_user = name = uuid.uuid4().hex
     company.issuer.add_user(name, groups=["operators"])
     developer = Developer(tmp_path)
-    developer.sign_in(company.url, company.ca, lambda link: urlopen(link).close())
+    command = ["login", company.url, f"--ca={company.ca}"]
+    login = run_with_browser(*command, ca=company.ca, env=developer.env, cwd=tmp_path)
+    assert login.returncode == 0, login.stderr
     yield developer
     developer.run(BINARY, "local-node", "stop")
     shutil.rmtree(tmp_path, ignore_errors=True)
@@ -96,7 +98,7 @@ def test_agent_has_no_role_and_is_blocked_after_logout(
     settings = json.loads(file.read_text())
     key = developer.run("sh", "-c", settings["apiKeyHelper"]).stdout.strip()
     assert company.call(key).status == 200
-    assert company.request("/v1/admin/budgets/list", {}, token=key).status in (401, 403)
+    assert company.request("/v1/admin/budgets/list", {}, token=key).status == 403
 
     hook = settings["hooks"]["PreToolUse"][0]["hooks"][0]["command"]
     call = {"tool_name": "Bash", "tool_input": {"command": "pwd"}, "cwd": str(developer.project)}

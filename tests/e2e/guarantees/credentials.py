@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from support.cluster import DevNode
-from support.issuer import MockIssuer, set_issuer
+from support.issuer import Browser, MockIssuer, set_issuer
 
 from e2e.guarantees.call_paths import CallPath
 
@@ -25,11 +25,12 @@ class PersonalKey(CallPath):
         """Signs in, and issues a key with the new login."""
         issuer = self.services.issuer
         issuer.add_user(self.name, sub=self.name)
-        form = issuer.token_request(self.name)
-        response = self.node.request("/v1/oauth/token", form, content_type="application/json")
-        assert response.status == 200, response.body
-        login = response.body["access_token"]
-        issued = self.post("/v1/admin/account/issue-key", {"ttl_seconds": 3600}, key=login)
+        started = self.node.request("/v1/login", {}).body
+        login, code = started["token"], started["code"]
+        Browser(str(self.node.ca), self.name).answer(started["url"], code)
+        profile = self.post(f"/v1/login/poll?code={code}", {}, key=login)
+        assert profile.get("user") == self.name, profile
+        issued = self.post("/v1/admin/credentials/issue", {"ttl_seconds": 3600}, key=login)
         return str(issued["key"])
 
 

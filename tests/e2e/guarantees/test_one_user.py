@@ -50,10 +50,8 @@ def paths(cluster: IssuerCluster, address: str) -> list[Call]:
     groups = ["team-data", f"cc-{address[4:12]}"]
     claims = {"email": address, "email_verified": True, "groups": groups}
     cluster.issuer.add_user(address, **claims)
-    login = cluster.sign_in(address)["access_token"]
-    personal = cluster.request("/v1/admin/account/issue-key", {"ttl_seconds": 3600}, login).body
     calls = [
-        path(personal["key"]),
+        path(cluster.personal_key(cluster.sign_in(address)["token"])),
         path(issue("agent/script", f"--user={address}")),
         path(cluster.issuer.token(header=None, ttl=3600, **claims)),
         path(issue("sidecar/gateway", "--agents=chat"), user=address),
@@ -80,9 +78,7 @@ def test_operator_from_a_group_halts_every_path(
     groups = ["operators", "team-sre", "cc-1"]
     cluster.issuer.add_user("olga", email="olga@acme.example", email_verified=True, groups=groups)
     halt = {"scope": f"org/acme/user/{address}", "mode": "HALT_MODE_HALT", "reason": "test"}
-    response = cluster.request(
-        "/v1/admin/halts/engage", halt, cluster.sign_in("olga")["access_token"]
-    )
+    response = cluster.request("/v1/admin/halts/engage", halt, cluster.sign_in("olga")["token"])
     assert response.status == 200, response.body
     assert [call() for call in paths] == ["run_halted:user"] * 4
 

@@ -89,7 +89,7 @@ def test_keys_and_text_parameters_are_not_stored_logged_or_exported(
     places = {
         "error for malformed JSON": error("/v1/calls", api_key, call[:-1], 400),
         "error for a wrong key": error("/v1/calls", api_key + "a", call, 401),
-        "error of the admin API": error("/v1/admin/halts/list", api_key, "{}", 401),
+        "error of the admin API": error("/v1/admin/halts/list", api_key, "{}", 403),
     }
     cli("cluster backup backup")
     cli("audit export --to export.jsonl")

@@ -18,9 +18,7 @@ AGENT = "org/acme/agent/bot-1"
 
 @pytest.fixture
 def token(cluster: ThreeNodeCluster) -> Any:
-    return cluster.cli("access", "token", "issue", "spend-rate", "--role=detector", "--org=acme")[
-        "token"
-    ]
+    return cluster.cli("access", "api-key", "issue", "org/acme/detector/spend-rate")["key"]
 
 
 def spend(cluster: ThreeNodeCluster, cost: str, node: int = 0, api_key: str = "") -> Any:

@@ -142,10 +142,7 @@ def test_reports_of_a_personal_key_need_the_trust_of_its_issuer(is_trusted: bool
     with MockIssuer() as issuer, IssuerCluster(issuer) as cluster:
         cluster.set_issuer("company", issuer.login_settings(trust_reports=is_trusted or None))
         issuer.add_user("ada", groups=[], team="data")
-        login = cluster.sign_in("ada")["access_token"]
-        key = cluster.request("/v1/admin/account/issue-key", {"ttl_seconds": 3600}, login).body[
-            "key"
-        ]
+        key = cluster.personal_key(cluster.sign_in("ada")["token"])
         call = cluster.call(key, estimate="0.05").body["request_id"]
         outcome = {"session_key": "run", "call": call, "ok": True, "cost": "100"}
         assert cluster.request("/v1/calls/outcome", outcome, key).status == 200

@@ -81,7 +81,7 @@ class Api:
 
     def __init__(self, user: User) -> None:
         self.user = user
-        self.token = user.run("access", "token", "issue", "test", "--role=admin").stdout.strip()
+        self.token = user.run("access", "api-key", "issue", "cluster/admin/test").stdout.strip()
         context = ssl.create_default_context(cafile=user.node.ca)
         self.connection = http.client.HTTPSConnection(user.node.info["https"], context=context)
 

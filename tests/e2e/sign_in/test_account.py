@@ -7,8 +7,8 @@ import html
 import re
 import subprocess
 import time
-import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPResponse, HTTPSConnection
 from typing import Any
@@ -17,52 +17,26 @@ from urllib.parse import urlencode
 from urllib.request import HTTPCookieProcessor, HTTPSHandler, ProxyHandler, build_opener
 
 import pytest
-from support.cluster import HttpResponse
 from support.issuer import IssuerCluster, MockIssuer
+from support.paths import BINARY
 from support.polling import until
+
+from e2e.sign_in.user import User, needs_confirmation
 
 NODES = range(3)
 
 
-class User:
-    """A signed-in user. By default, the name and the team are new."""
-
-    def __init__(self, cluster: IssuerCluster, *groups: str, name: str = "") -> None:
-        self.cluster, self.name = cluster, name or f"u{uuid.uuid4().hex[:12]}"
-        self.scope = f"org/acme/user/{self.name}"
-        cluster.issuer.add_user(self.name, groups=groups, team=self.name)
-        self.sign_in()
-
-    def sign_in(self) -> None:
-        self.tokens = self.cluster.sign_in(self.name)
-
-    def send(self, path: str, node: int = 0, **body: Any) -> HttpResponse:
-        return self.cluster.request(f"/v1/admin/{path}", body, self.tokens["access_token"], node)
-
-    def call(self, path: str, **body: Any) -> Any:
-        response = self.send(path, **body)
-        assert response.status == 200, response.body
-        return response.body
-
-    def new_key(self) -> str:
-        return str(self.call("account/issue-key", ttl_seconds=3600)["key"])
-
-    def engage(self, **fields: Any) -> None:
-        self.call("halts/engage", scope=self.scope, mode="HALT_MODE_HALT", reason="test", **fields)
-
-    def release(self, scope: str) -> HttpResponse:
-        return self.send("halts/release", scope=scope, justification="test")
-
-
 class Browser:
-    """A console session that a user has opened with a login."""
+    """A console session that a user has opened by signing in."""
 
     def __init__(self, user: User) -> None:
         self.cluster = user.cluster
         self.opener = build_opener(
             ProxyHandler({}), HTTPSHandler(context=self.cluster.tls), HTTPCookieProcessor()
         )
-        secret = user.call("credentials/open-console")["secret"]
+        self.cluster.issuer.current_user = user.name
+        assert self.open("/oidc?issuer=company") == 200, self.page
+        secret = re.findall(r"/enter\?link=(\w+)", self.page)[0]
         assert self.open(f"/enter?link={secret}") == 200, self.page
 
     def open(self, path: str, node: int = 0, form: bytes | None = None) -> int:
@@ -132,7 +106,7 @@ def test_member_sees_only_own_activity_and_the_budget_that_stopped_it(
     account = ada.call("account/get")
     assert [run["name"] for run in account["runs"]] == [f"run-{ada.name}"]
     assert [denial["balance"]["value"] for denial in account["denials"]] == [ada.name]
-    assert (int(account["today"]["calls"]), len(account["keys"])) == (3, 1)
+    assert (int(account["today"]["calls"]), len(ada.list_keys())) == (3, 1)
     assert int(account["last_30_days"]["cost_nanos"]) == 80_000_000
     assert bob.name not in str(account)
 
@@ -150,31 +124,37 @@ def test_member_can_call_no_other_rpc(cluster: IssuerCluster) -> None:
     ada, paths = User(cluster), cluster.request("/v1/openapi.json").body["paths"]
     names = [path.removeprefix("/v1/admin/") for path in paths if path.startswith("/v1/admin/")]
     assert {name for name in names if ada.send(name, typo=1).status != 403} == {
-        *(f"account/{name}" for name in ["get", "issue-key", "revoke-key", "sign-out"]),
-        *(f"credentials/{name}-console" for name in ["open", "leave"]),
+        "account/get",
+        *(
+            f"credentials/{name}"
+            for name in ["issue", "list", "revoke", "sign-out", "open-console"]
+        ),
     }
 
 
 def test_logins_and_keys_are_not_interchangeable(cluster: IssuerCluster) -> None:
     ada = User(cluster, "admins")
-    login, key = ada.tokens["access_token"], ada.new_key()
-    for token in [login, login.replace("hg_login_", "hg_")]:
-        assert cluster.call(token).status == 401
-    for token in [key, key.replace("hg_", "hg_login_", 1), login.replace("_login_", "_svc_")]:
+    login, key = ada.token, ada.new_key()
+    assert cluster.call(login).status == 403
+    assert cluster.call(login.replace("hg_login_", "hg_")).status == 401
+    assert cluster.request("/v1/admin/account/get", {}, key).status == 403
+    for token in [key.replace("hg_", "hg_login_", 1), login.replace("hg_login_", "hg_")]:
         assert cluster.request("/v1/admin/account/get", {}, token).status == 401
-    assert ada.send("tokens/issue", name="bot", role="admin", ttl_seconds=3600).status == 403
-    ada.call("account/sign-out")
+    service: dict[str, Any] = {"identity": "org/acme/admin/bot", "ttl_seconds": 3600}
+    assert needs_confirmation(ada.send("credentials/issue", 0, **service))
+    ada.call("credentials/sign-out")
     assert ada.send("account/get").status == 401
     assert reason(cluster, key) == ""
 
 
 def test_member_manages_only_own_keys_in_the_console(cluster: IssuerCluster) -> None:
     browser = Browser(User(cluster))
-    assert browser.submit("/account", label="notebook", days="1") == 200
+    assert browser.open("/keys") == 200
+    assert browser.submit("/keys", label="notebook", days="1") == 200
     key, key_id = re.findall(r"(hg_(\w{22})_\w{43})", browser.page)[0]
-    assert User(cluster).send("account/revoke-key", key_id=key_id).status == 404
+    assert User(cluster).send("credentials/revoke", key_id=key_id).status == 404
     assert reason(cluster, key) == ""
-    assert browser.submit("/account", key=key_id) == 200
+    assert browser.submit("/keys", key=key_id) == 200
     assert cluster.call(key).status == 401
     assert browser.submit("/sign-out") == 200
     assert browser.open("") == 401
@@ -221,10 +201,10 @@ def test_user_whom_the_issuer_removed_loses_access(own_node: IssuerCluster) -> N
     with ExitStack() as stack:
         stream = open_stream(stack, own_node, key, 0)
         own_node.issuer.remove_user(ada.name)
-        refresh = {"grant_type": "refresh_token", "refresh_token": ada.tokens["refresh_token"]}
-        assert own_node.request("/v1/oauth/token", refresh).body["error"] == "invalid_grant"
+        until(lambda: ada.send("halts/list").status == 401)
         wait_for_end(stream)
-    assert (ada.send("halts/list").status, browser.open("")) == (401, 401)
+    assert ada.send("halts/list").status == 401
+    until(lambda: browser.open("") == 401, timeout=8)
     refused = own_node.call(key)
     assert refused.status == 401 and "haltgate login" in str(refused.body)
 
@@ -242,10 +222,11 @@ def test_sign_in_applies_new_groups_and_team_to_existing_credentials(
         cluster.issuer.add_user(ada.name, team="moved")
         cluster.sign_in(ada.name)
         wait_for_end(stream)
-    assert (ada.send("halts/list").status, browser.open("")) == (401, 401)
+    assert ada.send("halts/list").status == 403
+    assert browser.submit("/stop", scope=ada.scope, reason="test", act="engage") == 403
     ada.sign_in()
     assert ada.send("halts/list").status == 403
-    assert [key["team"] for key in ada.call("account/get")["keys"]] == ["moved"]
+    assert [key["team"] for key in ada.list_keys()] == ["moved"]
 
 
 def test_one_login_has_several_roles(cluster: IssuerCluster) -> None:
@@ -295,10 +276,56 @@ def test_signing_in_again_lifts_no_stop(cluster: IssuerCluster, stop: str) -> No
     elif stop == "run_halted":
         ada.engage()
 
-    ada.call("account/revoke-key", key_id=key.split("_")[1])
-    ada.call("account/sign-out")
+    ada.call("credentials/revoke", key_id=key.split("_")[1])
+    ada.call("credentials/sign-out")
     cluster.issuer.add_user(ada.name, preferred_username=f"new-{ada.name}", team=ada.name)
-    assert "already has the name" in cluster.try_sign_in(ada.name).body["error_description"]
+    assert "already has the name" in cluster.try_sign_in(ada.name).body["detail"]
     cluster.issuer.add_user(ada.name, team=ada.name)
     ada.sign_in()
     assert reason(cluster, ada.new_key(), estimate="0.01").startswith(stop)
+
+
+def test_concurrent_requests_to_several_nodes_refresh_once(cluster: IssuerCluster) -> None:
+    ada = User(cluster)
+    cluster.make_refresh_due()
+    before = cluster.issuer.requests["/token"]
+    with ThreadPoolExecutor(9) as pool:
+        statuses = set(pool.map(lambda node: ada.send("account/get", node).status, [*NODES] * 3))
+    assert (statuses, cluster.issuer.requests["/token"]) == ({200}, before + 1)
+
+
+def test_trip_stops_only_its_user_until_that_user_is_resumed(own_node: IssuerCluster) -> None:
+    own_node.set_issuer("company", own_node.issuer.login_settings())
+    own_node.put_guard('breakers.latch_scope = "agent"')
+    ada = User(own_node)
+    key, other_key = ada.new_key(), User(own_node).new_key()
+    until(lambda: reason(own_node, key, params={}) == "circuit_open")
+    assert reason(own_node, key, session_key="second") == "circuit_open"
+    assert reason(own_node, other_key, session_key="third") == ""
+    own_node.cli("resume", ada.scope, "--reason=test")
+    assert reason(own_node, key, session_key="fourth") == ""
+
+
+def test_revoked_user_loses_certificates_but_leaves_service_keys(cluster: IssuerCluster) -> None:
+    ada, clients = User(cluster, "operators"), cluster.directory / "clients"
+    issue = [BINARY, "access", "pki", "issue", f"org/acme/approver/{ada.name}"]
+    subprocess.check_output([*issue, f"--dir={cluster.directory}", f"--name={ada.name}"])
+    for file in cluster.directory.glob(f"{ada.name}.*"):
+        file.rename(clients / file.name)
+    cluster.cli("approvals", "list", user=ada.name)
+    identity = "org/acme/operator/pager"
+    pager = ada.call("credentials/issue", identity=identity, halts_only=True, ttl_seconds=3600)
+
+    revocation = subprocess.run(
+        [BINARY, "access", "identity", "revoke", f"org/acme/member/{ada.name}", "--reason=left"],
+        env=cluster.local.credentials("admin"),
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert f"issued the key {pager['key_id']}" in revocation.stderr
+    with pytest.raises(subprocess.CalledProcessError):
+        cluster.cli("approvals", "list", user=ada.name)
+    halt = {"scope": ada.scope, "reason": "test"}
+    assert cluster.request("/v1/admin/halts/engage", halt, pager["key"]).status == 200
+    assert cluster.request("/v1/admin/budgets/list", {}, pager["key"]).status == 403

@@ -7,18 +7,15 @@ import os
 import re
 import secrets
 import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
-from urllib.parse import parse_qsl, urlsplit
-from urllib.request import urlopen
 
 import pytest
-from support.issuer import IssuerCluster, MockIssuer
+from support.browser_command import printed_request, run_with_browser
+from support.issuer import Browser, IssuerCluster, MockIssuer
 from support.paths import BINARY
 from support.polling import until
 
@@ -27,31 +24,20 @@ NEEDS_APPROVAL = 'approvals.hitl_mode = "always"\n'
 
 
 class Developer:
-    """A new user with an empty home directory, whose browser follows every link."""
+    """A new user with an empty home directory, who answers every request of `run` in a browser."""
 
     def __init__(self, cluster: IssuerCluster, home: Path) -> None:
         self.cluster, self.home, self.name = cluster, home, f"dev-{secrets.token_hex(4)}"
         self.file = home / f".local/state/haltgate/logins/{cluster.https[0]}.json"
-        browser = home / "browser"
-        code = "import sys, urllib.request; urllib.request.urlopen(sys.argv[1])"
-        browser.write_text(f"#!{sys.executable}\n{code}\n")
-        browser.chmod(0o755)
-        self.env = {"PATH": os.environ["PATH"], "HOME": str(home), "BROWSER": str(browser)}
+        self.env = {"PATH": os.environ["PATH"], "HOME": str(home)}
 
     def login(self, *groups: str) -> None:
         self.cluster.issuer.add_user(self.name, groups=groups)
         assert self.cli("login", self.cluster.url, "--ca", self.cluster.ca)["user"] == self.name
 
     def run(self, *args: str, status: int = 0) -> subprocess.CompletedProcess[str]:
-        process = subprocess.run(
-            [BINARY, *args],
-            env=self.env,
-            cwd=self.home,
-            capture_output=True,
-            text=True,
-            timeout=TIMEOUT,
-            check=False,
-        )
+        ca = self.cluster.ca
+        process = run_with_browser(*args, ca=ca, env=self.env, cwd=self.home, user=self.name)
         assert process.returncode == status, (args, process.stdout, process.stderr)
         return process
 
@@ -78,10 +64,12 @@ class Developer:
     def saved(self) -> Any:
         return json.loads(self.file.read_text())
 
-    def make_past(self, field: str) -> None:
-        """Moves a time in the saved login into the past."""
+    def make_check_in_due(self) -> None:
         past = {"secs_since_epoch": 1, "nanos_since_epoch": 0}
-        self.file.write_text(json.dumps(self.saved() | {field: past}))
+        self.file.write_text(json.dumps(self.saved() | {"check_in_at": past}))
+
+    def login_status(self) -> int:
+        return self.cluster.request("/v1/admin/account/get", {}, self.saved()["token"]).status
 
 
 @pytest.fixture(scope="module")
@@ -98,8 +86,10 @@ def dev(cluster: IssuerCluster, tmp_path: Path) -> Developer:
     return Developer(cluster, tmp_path)
 
 
-def printed_link(path: Path) -> str:
-    return str(until(lambda: re.findall(r"  (http://\S+)\n", path.read_text()))[0])
+def wait_for_request(output: Path) -> tuple[str, str]:
+    request = until(lambda: printed_request(output.read_text()))
+    assert request
+    return request
 
 
 def test_member_manages_only_their_own_account(dev: Developer, cluster: IssuerCluster) -> None:
@@ -120,31 +110,31 @@ def test_member_manages_only_their_own_account(dev: Developer, cluster: IssuerCl
     assert cluster.call(issued["key"]).status == 401
 
 
-def test_device_flow_uses_the_system_roots(dev: Developer, cluster: IssuerCluster) -> None:
+def test_login_on_another_device_uses_the_system_roots(
+    dev: Developer, cluster: IssuerCluster
+) -> None:
     assert "--ca" in dev.run("login", cluster.url, status=4).stderr
     dev.env["SSL_CERT_FILE"] = cluster.ca
     cluster.issuer.add_user(dev.name)
-    polls = cluster.issuer.requests["/token"]
-    with dev.start("login", cluster.url, "--device") as (process, output):
-        until(lambda: cluster.issuer.requests["/token"] > polls)
-        urlopen(printed_link(output)).close()
+    with dev.start("login", cluster.url) as (process, output):
+        url, code = wait_for_request(output)
+        assert url == f"{cluster.url}/console/login"
+        Browser(cluster.ca).answer(url, code)
         assert process.wait(TIMEOUT) == 0, output.read_text()
     assert dev.cli("whoami")["user"] == dev.name
 
 
 def test_forged_callback_and_refusal_save_nothing(dev: Developer, cluster: IssuerCluster) -> None:
-    del dev.env["BROWSER"]
-    cluster.issuer.current_user = "unknown"
+    browser = Browser(cluster.ca, "unknown")
     with dev.start("login", cluster.url, "--ca", cluster.ca) as (process, output):
-        link = printed_link(output)
-        query = dict(parse_qsl(urlsplit(link).query))
-        for forgery in ["?state=guessed", f"-other?state={query['state']}"]:
-            with pytest.raises(HTTPError, match="400") as rejected:
-                urlopen(f"{query['redirect_uri']}{forgery}&code=stolen")
-            rejected.value.close()
-        urlopen(link).close()
+        url, code = wait_for_request(output)
+        for forgery in ["company?state=guessed", "company-other?state=guessed"]:
+            assert browser.open(url, {"code": code}).status == 200
+            page = browser.open(f"{cluster.url}/console/oidc/callback/{forgery}&code=stolen")
+            assert page.status in range(400, 500)
+        browser.answer(url, code)
         assert process.wait(TIMEOUT) == 1
-    assert "access_denied" in output.read_text()
+    assert "access_denied: No such user" in output.read_text()
     assert not dev.file.exists()
 
 
@@ -195,7 +185,7 @@ def test_login_does_not_replace_another_address(dev: Developer, cluster: IssuerC
 
 def test_concurrent_commands_refresh_once(dev: Developer, cluster: IssuerCluster) -> None:
     dev.login()
-    dev.make_past("expires_at")
+    cluster.make_refresh_due()
     before = cluster.issuer.requests["/token"]
     with ThreadPoolExecutor(6) as pool:
         list(pool.map(dev.run, ["whoami"] * 6))
@@ -203,20 +193,57 @@ def test_concurrent_commands_refresh_once(dev: Developer, cluster: IssuerCluster
 
 
 def test_login_survives_an_outage_but_not_removal(dev: Developer, cluster: IssuerCluster) -> None:
+    issuer = cluster.issuer
+    cluster.set_issuer("company", issuer.login_settings(sign_in_interval="8s"))
     dev.login()
     dev.call()
-    cluster.issuer.is_down = True
-    dev.make_past("refresh_at")
-    dev.run("whoami")
-    dev.make_past("expires_at")
+    issuer.is_down, before = True, issuer.requests["/token"]
+
+    def works_after_a_failed_refresh() -> bool:
+        has_failed = issuer.requests["/token"] > before
+        dev.make_check_in_due()
+        dev.run("whoami")
+        dev.call()
+        return has_failed
+
+    until(works_after_a_failed_refresh)
+    until(lambda: dev.login_status() == 503)
     dev.run("whoami", status=4)
-    dev.make_past("refresh_at")
+    issuer.is_down = False
+    until(lambda: dev.login_status() == 200)
     dev.call()
-    cluster.issuer.is_down = False
-    dev.run("whoami")
-    cluster.issuer.remove_user(dev.name)
-    dev.make_past("expires_at")
-    assert f"haltgate login {cluster.url}" in dev.run("whoami", status=1).stderr
+    issuer.remove_user(dev.name)
+    cluster.make_refresh_due(sign_in_interval="8s")
+    assert "haltgate login" in dev.run("whoami", status=1).stderr
+
+
+def test_refresh_token_is_not_stored_in_usable_form(dev: Developer, cluster: IssuerCluster) -> None:
+    dev.login("platform")
+    cluster.make_refresh_due()
+    dev.run("cluster", "backup", "backup")
+    first, rotated = cluster.issuer.refresh_tokens[-2:]
+    for directory in dev.file.parent, dev.home / "backup", cluster.directory:
+        content = b""
+        for path in directory.rglob("*"):
+            # The node is running, so a temporary file can disappear before it is read.
+            with suppress(FileNotFoundError):
+                content += path.read_bytes() if path.is_file() else b""
+        # Finding the name shows that the search covers the login's records.
+        assert dev.name.encode() in content, directory
+        assert [token for token in (first, rotated) if token.encode() in content] == []
+
+
+def test_cli_opens_a_confirmation_only_when_it_needs_one(dev: Developer) -> None:
+    def asks(command: str) -> bool:
+        return "To confirm this" in dev.run(*command.split()).stderr
+
+    dev.login("admins")
+    scope = f"org/acme/user/{dev.name}"
+    dev.call()
+    assert not asks(f"kill engage {scope} --reason=test")
+    assert asks(f"budget set {dev.name} 9/day")
+    assert not asks(f"budget set {dev.name} 8/day")
+    assert asks(f"kill release {scope} --reason=test")
 
 
 def test_only_login_replaces_a_revoked_agent_key(dev: Developer) -> None:
@@ -238,8 +265,10 @@ def test_logout_ends_the_login_and_the_agent_key(dev: Developer, cluster: Issuer
     assert dev.run("logout").stderr == ""
     assert dev.cli("context", "list") == []
     assert cluster.call(saved["agent_key"]["key"]).status == 401
-    dev.file.write_text(json.dumps(saved | {"refresh_token": None, "ca": cluster.ca}))
-    assert "has ended" in dev.run("whoami", "--context", cluster.url, status=1).stderr
+    # Someone has copied the file before the sign-out.
+    dev.file.write_text(json.dumps(saved | {"ca": cluster.ca}))
+    assert "was ended" in dev.run("whoami", "--context", cluster.url, status=1).stderr
+    assert dev.login_status() == 401
 
 
 def test_streams_outlive_their_token_but_not_revocation(

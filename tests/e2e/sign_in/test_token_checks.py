@@ -4,16 +4,16 @@ import json
 import ssl
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from time import monotonic, time
 from typing import Any
-from urllib.request import urlopen
 
 import pytest
-from support.cluster import HttpResponse
-from support.issuer import AUDIENCE, CLIENT_ID, DEVICE_GRANT, IssuerCluster, MockIssuer
+from support.cluster import LONG_DEADLINE
+from support.issuer import AUDIENCE, CLIENT_ID, Browser, IssuerCluster, MockIssuer
 from support.polling import until
 
-TOKEN_PATH = "/v1/oauth/token"
+ONLY_ADMINS: dict[str, Any] = {"require": {"groups": ["admins"]}, "allow_everyone": None}
 
 
 @pytest.fixture
@@ -31,9 +31,9 @@ def cluster(issuer: MockIssuer) -> Iterator[IssuerCluster]:
         yield cluster
 
 
-def refresh(cluster: IssuerCluster, previous: Any) -> HttpResponse:
-    fields = {"grant_type": "refresh_token", "refresh_token": previous["refresh_token"]}
-    return cluster.request(TOKEN_PATH, fields)
+def status(cluster: IssuerCluster, login: Any) -> int:
+    """Uses a login, which the node first refreshes if that is due."""
+    return cluster.request("/v1/admin/account/get", {}, login["token"]).status
 
 
 def test_bad_token_gets_401_and_creates_nothing(issuer: MockIssuer, cluster: IssuerCluster) -> None:
@@ -142,6 +142,22 @@ def test_outage_affects_only_unknown_keys(issuer: MockIssuer, cluster: IssuerClu
     assert cluster.call(issuer.pod_token()).status == 200
 
 
+def test_node_that_restarts_during_an_outage_accepts_valid_tokens(
+    issuer: MockIssuer, cluster: IssuerCluster
+) -> None:
+    def is_ready() -> bool:
+        with suppress(OSError):
+            return cluster.call(cluster.api_key).status == 200
+        return False
+
+    assert cluster.call(issuer.pod_token()).status == 200
+    issuer.is_down = True
+    cluster.local.kill_all()
+    cluster.local.start(1, LONG_DEADLINE, log=cluster.log)
+    until(is_ready)
+    assert cluster.call(issuer.pod_token()).status == 200
+
+
 def test_flood_neither_reaches_the_issuer_nor_throttles_new_tokens(
     issuer: MockIssuer, cluster: IssuerCluster
 ) -> None:
@@ -168,50 +184,47 @@ def test_unlisted_private_address_is_not_contacted(cluster: IssuerCluster) -> No
 def test_refresh_without_the_required_group_ends_the_login(
     issuer: MockIssuer, cluster: IssuerCluster
 ) -> None:
-    settings = issuer.login_settings(require={"groups": ["admins"]}, allow_everyone=None)
-    cluster.set_issuer("company", settings)
+    cluster.set_issuer("company", issuer.login_settings(**ONLY_ADMINS))
     issuer.add_user("ada", groups=["admins"])
     login = cluster.sign_in("ada")
-    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 200
+    key = cluster.personal_key(login["token"])
     issuer.add_user("ada", groups=None)
-    assert refresh(cluster, login).status == 401
-    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 401
+    cluster.make_refresh_due(**ONLY_ADMINS)
+    assert cluster.call(key).status == 200
+    assert (status(cluster, login), cluster.call(key).status) == (401, 401)
 
 
 def test_refresh_without_an_id_token_suspends_only_for_a_claim_that_was_sent(
     issuer: MockIssuer, cluster: IssuerCluster
 ) -> None:
-    settings = issuer.login_settings(require={"groups": ["admins"]}, allow_everyone=None)
-    cluster.set_issuer("company", settings)
+    cluster.set_issuer("company", issuer.login_settings(**ONLY_ADMINS))
     issuer.refresh_returns_id_token = False
     issuer.add_user("ada", groups=["admins"])
-    login = cluster.sign_in("ada")
+    first, second = cluster.sign_in("ada"), cluster.sign_in("ada")
+    key = cluster.personal_key(first["token"])
+    cluster.make_refresh_due(**ONLY_ADMINS)
     del issuer.users["ada"]["groups"]
-    refused = refresh(cluster, login)
-    assert refused.status == 401
-    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 200
+    assert (status(cluster, first), cluster.call(key).status) == (401, 200)
     issuer.add_user("ada", groups=["guests"])
-    assert refresh(cluster, refused.body).status == 401
-    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 401
+    assert (status(cluster, second), cluster.call(key).status) == (401, 401)
 
 
 @pytest.mark.suite("slow-e2e")
 def test_suspension_ignores_the_sign_in_limits_and_outsiders_do_not_use_them(
     issuer: MockIssuer, cluster: IssuerCluster
 ) -> None:
-    settings = issuer.login_settings(require={"groups": ["admins"]}, allow_everyone=None)
-    cluster.set_issuer("company", settings)
+    cluster.set_issuer("company", issuer.login_settings(**ONLY_ADMINS))
     # These are more attempts than one user's limit permits.
     assert {cluster.try_sign_in("ada").status for _ in range(140)} == {401}
     issuer.add_user("ada", groups=["admins"])
     login = cluster.sign_in("ada")
     while (response := cluster.try_sign_in("ada")).status == 200:
         login = response.body
-    assert "of this user" in response.body["error_description"]
-    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 200
+    assert "of this user" in response.body["detail"]
+    key = cluster.personal_key(login["token"])
     issuer.add_user("ada", groups=["guests"])
-    assert refresh(cluster, login).status == 401
-    assert cluster.request("/v1/admin/halts/list", {}, login["access_token"]).status == 401
+    cluster.make_refresh_due(**ONLY_ADMINS)
+    assert (status(cluster, login), cluster.call(key).status) == (401, 401)
 
 
 @pytest.mark.suite("slow-e2e")
@@ -226,49 +239,72 @@ def test_one_user_cannot_fill_the_log(issuer: MockIssuer, cluster: IssuerCluster
 @pytest.mark.suite("slow-e2e")
 def test_known_user_refreshes_during_a_flood_from_the_same_address(cluster: IssuerCluster) -> None:
     login = cluster.sign_in("ada")
+    cluster.issuer.grant_changes = {"code_challenge": "junk"}
+    junk = cluster.request("/v1/login", {}).body
+    Browser(cluster.ca).answer(junk["url"], junk["code"])
+    poll = f"/v1/login/poll?code={junk['code']}"
     with ThreadPoolExecutor(80) as pool:
-        flood = [pool.submit(refresh, cluster, {"refresh_token": "junk"}) for _ in range(500)]
+        flood = [pool.submit(cluster.request, poll, {}, junk["token"]) for _ in range(500)]
         while not all(request.done() for request in flood):
-            login = refresh(cluster, login).body
-            assert "access_token" in login, login
+            cluster.make_refresh_due()
+            assert status(cluster, login) == 200
             wait(flood, timeout=1)
 
 
-def test_bad_grant_gives_no_token(cluster: IssuerCluster) -> None:
-    cases: list[Any] = [
-        ({"nonce": "other"}, 401, "invalid_grant"),
-        ({"nonce": ""}, 400, "invalid_request"),
-        ({"code_verifier": "other"}, 400, "invalid_grant"),
-        ({"redirect_uri": "http://127.0.0.1:1@evil.example/callback"}, 400, "invalid_request"),
-        ({"issuer": "pods"}, 400, "invalid_request"),
-        ({"grant_type": "password"}, 400, "unsupported_grant_type"),
-    ]
-    for changes, status, error in cases:
-        response = cluster.try_sign_in("ada", **changes)
-        assert (response.status, response.body["error"]) == (status, error), changes
-        assert set(response.body) == {"error", "error_description"}
+def test_bad_grant_gives_no_login(issuer: MockIssuer, cluster: IssuerCluster) -> None:
+    for changes in [
+        {"nonce": "other"},
+        {"nonce": ""},
+        {"code_challenge": "other"},
+        {"redirect_uri": "https://evil.example/callback"},
+    ]:
+        issuer.grant_changes = changes
+        assert cluster.try_sign_in("ada").status == 401, changes
+    before = issuer.requests["/authorization"]
+    assert Browser(cluster.ca).open(f"{cluster.url}/console/oidc?issuer=pods").status == 400
+    assert issuer.requests["/authorization"] == before
 
 
 @pytest.mark.parametrize("with_id_token", [True, False])
-def test_refresh_follows_the_issuer_and_survives_failures(
+def test_refresh_follows_the_issuer_and_survives_an_outage(
     issuer: MockIssuer, cluster: IssuerCluster, with_id_token: bool
 ) -> None:
     issuer.refresh_returns_id_token = with_id_token
-    device = cluster.request("/v1/oauth/device", {}).body
-    poll = {"grant_type": DEVICE_GRANT, "device_code": device["device_code"]}
-    assert cluster.request(TOKEN_PATH, poll).body["error"] == "authorization_pending"
-    urlopen(device["verification_uri_complete"]).close()
-    login = cluster.request(TOKEN_PATH, poll).body
+    login, other = cluster.sign_in("ada"), cluster.sign_in("ada")
     assert login["identities"] == ["org/acme/member/ada"]
 
+    cluster.make_refresh_due()
     issuer.is_down = True
-    assert refresh(cluster, login).status == 503
+    assert status(cluster, login) == 503
     issuer.is_down = False
     issuer.add_user("ada", team=None)
-    refused = refresh(cluster, login)
-    assert refused.status == 401
+    assert status(cluster, other) == 401
     issuer.add_user("ada", groups=["operators"])
-    login = refresh(cluster, refused.body).body
-    assert "org/acme/operator/ada" in login["identities"]
+    until(lambda: status(cluster, login) == 200)
+    assert cluster.request("/v1/admin/halts/list", {}, login["token"]).status == 200
     issuer.remove_user("ada")
-    assert refresh(cluster, login).body["error"] == "invalid_grant"
+    cluster.make_refresh_due()
+    assert status(cluster, login) == 401
+    issuer.add_user("ada")
+    assert status(cluster, login) == 401
+
+
+def test_refresh_token_does_not_go_to_a_new_url(issuer: MockIssuer) -> None:
+    with MockIssuer() as other, IssuerCluster(issuer, settings=other.node_settings) as cluster:
+        cluster.set_issuer("company", issuer.login_settings())
+        login = cluster.sign_in("ada")
+        cluster.set_issuer("company", other.login_settings())
+        assert status(cluster, login) == 401
+        assert other.requests["/token"] == 0
+        other.add_user("bob")
+        cluster.sign_in("bob")
+
+
+def test_login_without_offline_access_ends_after_the_sign_in_interval(issuer: MockIssuer) -> None:
+    issuer.scopes_supported, issuer.sends_refresh_tokens = ["openid", "profile", "email"], False
+    with IssuerCluster(issuer) as cluster:
+        cluster.set_issuer("company", issuer.login_settings(sign_in_interval="3s"))
+        started, login = monotonic(), cluster.sign_in("ada")
+        until(lambda: status(cluster, login) == 401)
+        assert monotonic() - started > 2.5
+        assert issuer.requests["/token"] == 1

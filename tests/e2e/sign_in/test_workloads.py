@@ -14,6 +14,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 import pytest
+from support.browser_command import run_with_browser
 from support.issuer import IssuerCluster, MockIssuer
 from support.model_server import ModelServer, Reply, ToolCall
 from support.paths import BINARY
@@ -58,6 +59,7 @@ def node() -> Iterator[IssuerCluster]:
     with MockIssuer() as issuer, IssuerCluster(issuer) as node:
         node.set_issuer("kubernetes", issuer.workload_settings())
         node.set_issuer("custom", issuer.workload_settings(audience=CUSTOM_AUDIENCE))
+        node.load_prices()
         yield node
 
 
@@ -234,28 +236,17 @@ class Developer:
     """A signed-in user whose login names a central proxy."""
 
     def __init__(self, node: IssuerCluster, proxy: ProxyProcess, home: Path) -> None:
-        self.agent, self.home = uuid.uuid4().hex, home
+        self.agent, self.home, self.ca = uuid.uuid4().hex, home, node.ca
         node.set_issuer(
             "company", node.issuer.login_settings(agent=self.agent, proxy_url=proxy.url, roles=None)
         )
         node.issuer.add_user(uuid.uuid4().hex)
-        browser = home / "browser"
-        browser.write_text('#!/bin/sh\nexec curl -sL -o /dev/null "$1"\n')
-        browser.chmod(0o700)
-        self.environment = {"HOME": str(home), "PATH": "/usr/bin:/bin", "BROWSER": str(browser)}
         result = self.cli("login", node.url, "--ca", node.ca)
         assert result.returncode == 0, result.stderr
 
     def cli(self, *args: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [BINARY, *args],
-            cwd=self.home,
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=120,
-            check=False,
-        )
+        environment = {"HOME": str(self.home), "PATH": "/usr/bin:/bin"}
+        return run_with_browser(*args, ca=self.ca, env=environment, cwd=self.home)
 
 
 def test_new_personal_key_stays_in_the_halted_session(

@@ -41,7 +41,7 @@ pub enum Detector {
 pub struct Requirement {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Name of the detector's service token, or the last part of its certificate's identity.
+    /// Name of the detector's service key, or the last part of its certificate's identity.
     pub detector: String,
     /// `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
     pub scope: String,

@@ -47,7 +47,7 @@ pub fn code_page(failure: Option<&RpcError>) -> Response {
     standalone_page(status(failure), "Sign in", content)
 }
 
-/// Returns the page that says what a request grants and who sent it.
+/// Returns the page that describes a request and its sender.
 pub fn request_page(page: &RequestPage<'_>) -> Response {
     let title = page
         .action

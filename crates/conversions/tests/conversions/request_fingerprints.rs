@@ -674,7 +674,7 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
     };
     let generated = || (CredentialId::parse("k1").unwrap(), Digest::sha256(b""));
     let request = |message: &_| {
-        let issue = haltgate_conversions::admin::issue_credential(message, caller(), caller(), generated());
+        let issue = haltgate_conversions::admin::issue_credential(message, caller(), generated());
         issue.unwrap().request
     };
     check_fields(
@@ -687,6 +687,10 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.identity = text("org/acme/sidecar/other")
             }),
             ("agents", Changed, |message| message.agents.push(text("bot-2"))),
+            ("halts_only", Changed, |message| {
+                (message.identity, message.agents, message.halts_only) =
+                    (text("cluster/operator/pager"), Vec::new(), true)
+            }),
             ("ttl_seconds", Changed, |message| message.ttl_seconds = 7_200),
             ("team", Changed, |message| message.team = text("data")),
             ("user", Changed, |message| message.user = text("ada")),
@@ -698,91 +702,6 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.shared_sessions = true
             }),
         ],
-    );
-
-    let base = admin::TokensIssueRequest {
-        request_id: text("r"),
-        name: text("billing"),
-        ..Default::default()
-    };
-    let request = |message: &_| {
-        haltgate_conversions::admin::service_token::issue(message, caller(), generated())
-            .unwrap()
-            .request
-    };
-    check_fields(
-        unchecked,
-        "TokensIssueRequest",
-        &base,
-        request,
-        &[
-            ("name", Changed, |message| message.name = text("pager")),
-            ("role", Changed, |message| message.role = text("admin")),
-            ("organization_id", Changed, |message| {
-                message.organization_id = text("acme")
-            }),
-            ("ttl_seconds", Changed, |message| message.ttl_seconds = 7_200),
-            ("halts_only", Changed, |message| message.halts_only = true),
-            ("allow_api_keys", Changed, |message| message.allow_api_keys = true),
-        ],
-    );
-
-    let base = admin::TokensRevokeRequest {
-        request_id: text("r"),
-        token_id: text("t1"),
-        reason: text("test"),
-    };
-    let request = |message: &_| {
-        haltgate_conversions::admin::service_token::revoke(message, caller())
-            .unwrap()
-            .request
-    };
-    check_fields(
-        unchecked,
-        "TokensRevokeRequest",
-        &base,
-        request,
-        &[
-            ("token_id", Changed, |message| message.token_id = text("t2")),
-            ("reason", Changed, |message| message.reason = text("other")),
-        ],
-    );
-
-    let base = admin::AccountIssueKeyRequest {
-        request_id: text("r"),
-        ..Default::default()
-    };
-    let request = |message: &_| {
-        haltgate_conversions::admin::account::issue_key(message, caller(), generated())
-            .unwrap()
-            .request
-    };
-    check_fields(
-        unchecked,
-        "AccountIssueKeyRequest",
-        &base,
-        request,
-        &[
-            ("label", Changed, |message| message.label = text("laptop")),
-            ("ttl_seconds", Changed, |message| message.ttl_seconds = 7_200),
-        ],
-    );
-
-    let base = admin::AccountRevokeKeyRequest {
-        request_id: text("r"),
-        key_id: text("k1"),
-    };
-    let request = |message: &admin::AccountRevokeKeyRequest| {
-        haltgate_conversions::admin::account::revoke_key(message.clone(), caller())
-            .unwrap()
-            .request
-    };
-    check_fields(
-        unchecked,
-        "AccountRevokeKeyRequest",
-        &base,
-        request,
-        &[("key_id", Changed, |message| message.key_id = text("k2"))],
     );
 
     let base = admin::CredentialsRevokeRequest {

@@ -229,13 +229,21 @@ impl RevocationChecker {
         has_roles.then_some(()).ok_or(CredentialError::RolesChanged)
     }
 
-    /// Log time stands still on a node without a leader, so this also uses the system clock.
+    /// Returns a credential if it is valid.
     pub fn valid_credential(&self, id: &CredentialId) -> Result<Option<Credential>, CredentialError> {
-        Ok(query::credential_at(
-            &self.node.reader().cached(),
-            id,
-            SystemClock::default().now(),
-        )?)
+        let rows = self.node.reader().cached();
+        Ok(match query::credential(&rows, id)? {
+            // Log time stands still on a node without a leader. An agent's key is useless there, and
+            // a wrong system clock must not stop a fleet, but other credentials must still expire.
+            Some(found)
+                if found.user.is_some()
+                    || found.is_service_key()
+                    || found.holder.delegated_session().is_some() =>
+            {
+                query::credential_at(&rows, id, SystemClock::default().now())?
+            }
+            found => found,
+        })
     }
 
     /// Returns a personal key that has neither expired nor been revoked. If such a key is not valid,

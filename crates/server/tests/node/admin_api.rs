@@ -1,4 +1,4 @@
-//! Tests of the HTTP admin API and of service tokens (docs/reference/admin-api.md).
+//! Tests of the HTTP admin API and of service keys (docs/reference/admin-api.md).
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
@@ -41,23 +41,29 @@ async fn expect(status: u16, node: &TestNode, caller: &str, path: &str, body: Va
     response
 }
 
-/// Issues a token named `bot` with the given options.
-async fn issue(node: &TestNode, issuer: &str, mut options: Value) -> String {
-    let fields = options.as_object_mut().unwrap();
-    fields.insert("name".to_owned(), json!("bot"));
-    fields.insert("ttl_seconds".to_owned(), json!(3_600));
-    let issued = expect(200, node, issuer, "tokens/issue", options).await;
-    issued.get("token").unwrap().as_str().unwrap().to_owned()
+/// Returns the request for a service key named `bot` with a role such as `cluster/operator`.
+fn key_request(role: &str) -> Value {
+    json!({ "identity": format!("{role}/bot"), "ttl_seconds": 3_600 })
 }
 
-fn revocation(token: &str) -> Value {
-    json!({ "token_id": token.split('_').nth(2), "reason": "test" })
+async fn issue(node: &TestNode, issuer: &str, role: &str, halts_only: bool) -> String {
+    let mut request = key_request(role);
+    request
+        .as_object_mut()
+        .unwrap()
+        .insert("halts_only".to_owned(), json!(halts_only));
+    let issued = expect(200, node, issuer, "credentials/issue", request).await;
+    issued.get("key").unwrap().as_str().unwrap().to_owned()
+}
+
+fn revocation(key: &str) -> Value {
+    json!({ "key_id": key.split('_').nth(1), "reason": "test" })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn token_creates_a_tenant_and_another_halts_it() {
+async fn service_key_creates_a_tenant_and_another_halts_it() {
     let node = TestNode::start("").await.unwrap();
-    let billing = issue(&node, ROOT, json!({ "allow_api_keys": true })).await;
+    let billing = issue(&node, ROOT, "cluster/operator", false).await;
     let budget = json!({ "budget": "org/acme/budget/total", "settings": { "amount": "5" } });
     expect(200, &node, &billing, "budgets/set", budget).await;
     let key = json!({ "identity": "org/acme/agent/bot-1", "ttl_seconds": 3_600 });
@@ -79,7 +85,7 @@ async fn token_creates_a_tenant_and_another_halts_it() {
         .await
     };
     assert_eq!(call(key, "first").await.1["verdict"], "ALLOW");
-    let pager = issue(&node, ROOT, json!({ "halts_only": true })).await;
+    let pager = issue(&node, ROOT, "cluster/operator", true).await;
     expect(
         200,
         &node,
@@ -90,33 +96,34 @@ async fn token_creates_a_tenant_and_another_halts_it() {
     .await;
     assert_eq!(call(key, "second").await.1["verdict"], "DENY");
 
-    // Changing the prefix does not turn one kind of credential into the other.
-    assert_eq!(call(&billing.replacen("hg_svc_", "hg_", 1), "third").await.0, 401);
-    let wrong_secret = format!("{}{}", &billing[..30], "a".repeat(43));
-    for credential in [key.to_owned(), key.replacen("hg_", "hg_svc_", 1), wrong_secret] {
-        expect(401, &node, &credential, "halts/list", json!({})).await;
+    assert_eq!(call(&billing, "third").await.0, 403);
+    let wrong_secret = format!("{}{}", &billing[..26], "a".repeat(43));
+    for (credential, status) in [
+        (key.to_owned(), 403),
+        (billing.replacen("hg_", "hg_login_", 1), 401),
+        (wrong_secret, 401),
+    ] {
+        expect(status, &node, &credential, "halts/list", json!({})).await;
     }
+    expect(403, &node, &billing, "credentials/open-console", json!({})).await;
+    expect(
+        403,
+        &node,
+        &billing,
+        "credentials/issue",
+        key_request("cluster/operator"),
+    )
+    .await;
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_endpoint_is_documented_and_enforces_token_limits() {
+async fn every_endpoint_is_documented_and_enforces_the_scope_of_a_key() {
     let node = TestNode::start("").await.unwrap();
-    let pager = issue(&node, ROOT, json!({ "role": "admin", "halts_only": true })).await;
-    let admin = issue(&node, ROOT, json!({ "role": "admin" })).await;
+    let pager = issue(&node, ROOT, "cluster/admin", true).await;
+    let admin = issue(&node, ROOT, "cluster/admin", false).await;
     let document = haltgate_http_api::openapi_document();
-    let denied = [
-        Rpc::AccountGet,
-        Rpc::AccountIssueKey,
-        Rpc::AccountRevokeKey,
-        Rpc::AccountSignOut,
-        Rpc::ApprovalsDecide,
-        Rpc::TokensIssue,
-        Rpc::IssuersSet,
-        Rpc::CredentialsIssue,
-        Rpc::CredentialsOpenConsole,
-        Rpc::CredentialsLeaveConsole,
-    ];
+    let denied = [Rpc::AccountGet, Rpc::ApprovalsDecide];
     for (rpc, path) in haltgate_http_api::admin::endpoints() {
         assert_ne!(
             document["paths"][&path]["post"]["description"].as_str().unwrap(),
@@ -152,7 +159,7 @@ async fn every_endpoint_is_documented_and_enforces_token_limits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn token_never_exceeds_its_issuer() {
+async fn service_key_never_exceeds_its_issuer() {
     let node = TestNode::start("").await.unwrap();
     let can_call = |user: &str, rpc| permits(&Identity::parse_user(user).unwrap(), rpc, Target::CheckedLater);
     for prefix in ["cluster", "org/acme"] {
@@ -163,12 +170,12 @@ async fn token_never_exceeds_its_issuer() {
                 let exceeds = Rpc::ALL
                     .iter()
                     .any(|rpc| can_call(&user(role), *rpc) && !can_call(&issuer, *rpc));
-                let body = json!({ "name": "bot", "role": role.as_str(), "ttl_seconds": 3_600 });
+                let body = key_request(&format!("{prefix}/{}", role.as_str()));
                 expect(
                     if exceeds { 403 } else { 200 },
                     &node,
                     &issuer,
-                    "tokens/issue",
+                    "credentials/issue",
                     body,
                 )
                 .await;
@@ -181,11 +188,10 @@ async fn token_never_exceeds_its_issuer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn detector_can_only_stop_its_own_organization() {
     let node = TestNode::start("").await.unwrap();
-    let request =
-        json!({ "name": "bot", "role": "detector", "organization_id": "acme", "ttl_seconds": 3_600 });
+    let request = key_request("org/acme/detector");
     // An organization's admin cannot read the audit log, so the token would exceed its issuer.
-    expect(403, &node, "org/acme/admin/ann", "tokens/issue", request.clone()).await;
-    let detector = issue(&node, ROOT, request).await;
+    expect(403, &node, "org/acme/admin/ann", "credentials/issue", request).await;
+    let detector = issue(&node, ROOT, "org/acme/detector", false).await;
     for (scope, status) in [("global", 403), ("org/globex", 403), ("org/acme", 200)] {
         let report = json!({ "scope": scope, "severity": "SEVERITY_HIGH", "reason": "test" });
         expect(status, &node, &detector, "detectors/report", report).await;
@@ -235,12 +241,7 @@ async fn detector_can_only_stop_its_own_organization() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_detector_severity_is_rejected_and_writes_nothing() {
     let node = TestNode::start("").await.unwrap();
-    let detector = issue(
-        &node,
-        ROOT,
-        json!({ "role": "detector", "organization_id": "acme" }),
-    )
-    .await;
+    let detector = issue(&node, ROOT, "org/acme/detector", false).await;
     let before = node.last_log_index().await.unwrap();
     for severity in [
         json!("SEVERITY_EXTREME"),
@@ -256,10 +257,10 @@ async fn unknown_detector_severity_is_rejected_and_writes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_are_isolated_between_tenants() {
+async fn service_keys_are_isolated_between_tenants() {
     let node = TestNode::start("").await.unwrap();
-    let global = issue(&node, ROOT, json!({})).await;
-    let acme = issue(&node, ROOT, json!({ "organization_id": "acme" })).await;
+    let global = issue(&node, ROOT, "cluster/operator", false).await;
+    let acme = issue(&node, ROOT, "org/acme/operator", false).await;
     for (scope, status) in [("global", 403), ("org/globex", 403), ("org/acme", 200)] {
         expect(
             status,
@@ -271,18 +272,30 @@ async fn tokens_are_isolated_between_tenants() {
         .await;
     }
     let outsider = "org/globex/admin/eve";
-    let foreign = json!({ "name": "bot", "organization_id": "acme", "ttl_seconds": 3_600 });
-    expect(403, &node, outsider, "tokens/issue", foreign).await;
+    let foreign = key_request("org/acme/operator");
+    expect(403, &node, outsider, "credentials/issue", foreign).await;
     for token in [&global, &acme] {
-        expect(404, &node, outsider, "tokens/revoke", revocation(token)).await;
+        expect(404, &node, outsider, "credentials/revoke", revocation(token)).await;
     }
     // A tenant's user with the issuer's name cannot create a token with the same identity.
-    let mut identities = Vec::new();
     for issuer in ["cluster/operator/sam", "org/initech/operator/sam"] {
-        let request = json!({ "name": "bot", "organization_id": "initech", "ttl_seconds": 3_600 });
-        let issued = expect(200, &node, issuer, "tokens/issue", request).await;
-        identities.push(issued["identity"].clone());
+        issue(&node, issuer, "org/initech/operator", false).await;
     }
+    let listed = expect(
+        200,
+        &node,
+        "org/initech/auditor/al",
+        "credentials/list",
+        json!({}),
+    )
+    .await;
+    let identities = Vec::from_iter(
+        listed["credentials"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|key| key["identity"].clone()),
+    );
     assert_eq!(
         identities,
         [
@@ -291,30 +304,35 @@ async fn tokens_are_isolated_between_tenants() {
         ]
     );
     let operator = "org/acme/operator/olga";
-    expect(403, &node, operator, "tokens/revoke", revocation(&acme)).await;
+    expect(403, &node, operator, "credentials/revoke", revocation(&acme)).await;
     expect(
         403,
         &node,
         "org/acme/admin/ann",
-        "tokens/revoke",
+        "credentials/revoke",
         revocation(&acme),
     )
     .await;
-    let as_key = json!({ "key_id": acme.split('_').nth(2), "reason": "test" });
-    expect(404, &node, operator, "credentials/revoke", as_key).await;
     for (user, count) in [(outsider, 0), (operator, 1), (ROOT, 4)] {
-        let listed = expect(200, &node, user, "tokens/list", json!({ "page_token": "/0" })).await;
-        assert_eq!(listed["tokens"].as_array().unwrap().len(), count, "{user}");
+        let listed = expect(
+            200,
+            &node,
+            user,
+            "credentials/list",
+            json!({ "page_token": "//0" }),
+        )
+        .await;
+        assert_eq!(listed["credentials"].as_array().unwrap().len(), count, "{user}");
     }
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn token_counts_as_its_issuer_and_is_revoked_with_it() {
+async fn service_key_counts_as_its_issuer_and_is_listed_when_she_is_revoked() {
     let node = TestNode::start("").await.unwrap();
     let ada = "cluster/admin/ada";
-    let first = issue(&node, ada, json!({ "role": "admin" })).await;
-    let second = issue(&node, ada, json!({ "role": "admin" })).await;
+    let first = issue(&node, ada, "cluster/admin", false).await;
+    let second = issue(&node, ada, "cluster/admin", false).await;
     let halt = json!({ "scope": "global", "reason": "test", "two_person": true });
     expect(200, &node, ROOT, "halts/engage", halt).await;
     let needs_second = async |caller: &str| {
@@ -325,7 +343,7 @@ async fn token_counts_as_its_issuer_and_is_revoked_with_it() {
         assert!(needs_second(caller).await);
     }
     // Revoking a token cancels its request.
-    expect(200, &node, ada, "tokens/revoke", revocation(&first)).await;
+    expect(200, &node, ada, "credentials/revoke", revocation(&first)).await;
     expect(401, &node, &first, "halts/list", json!({})).await;
     assert!(needs_second(ROOT).await);
     assert!(!needs_second(&second).await);
@@ -338,18 +356,17 @@ async fn token_counts_as_its_issuer_and_is_revoked_with_it() {
         json!({ "identity": ada, "reason": "test" }),
     )
     .await;
-    expect(
-        200,
-        &node,
-        ROOT,
-        "identities/reinstate",
-        json!({ "identity": ada, "justification": "test" }),
-    )
-    .await;
-    let same_name = issue(&node, ada, json!({ "role": "admin" })).await;
-    for (token, status) in [(&first, 401), (&second, 401), (&same_name, 200)] {
-        expect(status, &node, token, "halts/list", json!({})).await;
-    }
+    expect(200, &node, &second, "halts/list", json!({})).await;
+    issue(&node, ROOT, "cluster/admin", false).await;
+    let listed = expect(200, &node, ROOT, "credentials/list", json!({ "issued_by": ada })).await;
+    let ids = Vec::from_iter(
+        listed["credentials"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|key| key["key_id"].as_str()),
+    );
+    assert_eq!(ids, [second.split('_').nth(1)]);
     node.stop().await;
 }
 

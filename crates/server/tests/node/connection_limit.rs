@@ -19,8 +19,8 @@ async fn full_node_still_serves_halts_reports_and_other_tenants() {
     let root = node.connect("cluster/admin/root").await.unwrap();
     let acme = issue(&root, "org/acme/agent/bot-1").await.key;
     let globex = issue(&root, "org/globex/agent/bot-1").await.key;
-    let token = json!({ "name": "pager", "ttl_seconds": 3_600, "halts_only": true });
-    let (_, token) = admin_api::send(&node, "cluster/admin/root", "tokens/issue", token).await;
+    let token = json!({ "identity": "cluster/operator/pager", "ttl_seconds": 3_600, "halts_only": true });
+    let (_, token) = admin_api::send(&node, "cluster/admin/root", "credentials/issue", token).await;
     let post = async |key: &str, path: &str, body: &str| {
         let caller = Caller {
             key,
@@ -78,7 +78,7 @@ async fn full_node_still_serves_halts_reports_and_other_tenants() {
     let poll = json!({ "sessions": [session] }).to_string();
     assert_eq!(post(&acme, "/v1/events/poll", &poll).await.0, 200);
     let halt = json!({ "scope": "org/acme", "reason": "flood" });
-    let engaged = admin_api::send(&node, token["token"].as_str().unwrap(), "halts/engage", halt).await;
+    let engaged = admin_api::send(&node, token["key"].as_str().unwrap(), "halts/engage", halt).await;
     assert_eq!(engaged.0, 200, "{}", engaged.1);
 
     // Every limit that has a gauge is in the reference.

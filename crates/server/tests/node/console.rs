@@ -247,11 +247,11 @@ async fn login_link_works_once_and_sets_a_secure_cookie() {
         401
     );
 
-    let end = admin::CredentialsEndConsoleRequest {
+    let end = admin::CredentialsSignOutRequest {
         identity: "org/acme/approver/ada".to_owned(),
         reason: "lost".to_owned(),
     };
-    let ended = CredentialsClient::new(root).end_console(end).await.unwrap();
+    let ended = CredentialsClient::new(root).sign_out(end).await.unwrap();
     assert!(ended.into_inner().ended);
     assert_eq!(get(&node, browser, APPROVALS).await.status, 401);
     node.stop().await;

@@ -117,7 +117,6 @@ async fn hostile_stored_values_are_escaped() {
     };
     assert_escaped::<admin::CredentialsListRequest>("/keys", keys).await;
     let account = admin::AccountGetResponse {
-        keys: vec![hostile!(admin::Credential: key_id label)],
         balances: vec![hostile!(admin::Balance: budget value)],
         runs: vec![hostile!(admin::AccountRun: name agent_id status)],
         denials: vec![hostile!(admin::AccountDenial: tool reason)],

@@ -1,6 +1,6 @@
 //! Tests of single sign-on to the console, against a mock issuer.
 //!
-//! Workload tokens and the routes under `/v1/oauth` are tested in `tests/e2e/sign_in`.
+//! Workload tokens and the routes under `/v1/login` are tested in `tests/e2e/sign_in`.
 
 #![expect(
     clippy::unwrap_used,
@@ -633,13 +633,22 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
 
     provider.behavior.send_replace(Behavior::Hangs);
     provider.trust(&node, "hangs", "hangs").await;
+    // The hanging issuer cannot start a sign-in, so build the cookie and its state here.
+    let secret = "a".repeat(43);
+    let state =
+        haltgate_decision::Digest::sha256(format!("haltgate sign-in state hangs v1\n{secret}").as_bytes());
+    let (cookie, callback) = (
+        format!("__Host-haltgate-signin={secret}"),
+        format!("/console/oidc/callback/hangs?code=c&state={state}"),
+    );
     let pending = (0..72).map(|_| {
-        request(
+        get(
             &node,
-            Browser::default(),
-            "POST /v1/oauth/device",
-            "",
-            "issuer=hangs",
+            Browser {
+                certificate: None,
+                cookie: &cookie,
+            },
+            &callback,
         )
     });
     let mut pending: FuturesUnordered<_> = pending.collect();
@@ -660,6 +669,6 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
     let mut pages: Vec<Page> = pending.collect().await;
     pages.retain(|page| !page.text.contains("reached the limit"));
     assert!(pages.len() >= 32, "only {} logins were admitted", pages.len());
-    assert!(pages.iter().any(|page| page.text.contains("has no device_")));
+    assert!(pages.iter().any(|page| page.text.contains("rejected a request")));
     node.stop().await;
 }

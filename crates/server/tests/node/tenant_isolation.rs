@@ -141,7 +141,7 @@ const LOOKUPS: [&str; 51] = [
     "Identities.Revoke",
     "Identities.Reinstate",
     "Credentials.Revoke",
-    "Credentials.EndConsole",
+    "Credentials.SignOut",
     "Approvals.Get",
     "Approvals.Decide",
     "Audit.GetEntry",
@@ -194,21 +194,14 @@ const EXEMPT: &[&str] = &[
     "Credentials.Issue",
     "Credentials.List",
     "Credentials.OpenConsole",
-    "Credentials.LeaveConsole",
     // The module `admin_api` tests the next two services.
     "Detectors.Report",
     "Detectors.CheckIn",
     "Detectors.Require",
     "Detectors.List",
     "Detectors.GetIntegrity",
-    "Tokens.Issue",
-    "Tokens.List",
-    "Tokens.Revoke",
     // tests/e2e/sign_in/test_account.py tests the isolation of users.
     "Account.Get",
-    "Account.IssueKey",
-    "Account.RevokeKey",
-    "Account.SignOut",
     "Audit.Stream",
     "Audit.GetCheckpoint",
     "Audit.ListKeys",
@@ -607,12 +600,12 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             };
             CredentialsClient::new(channel).revoke(revoke).await.map(drop)
         }
-        "Credentials.EndConsole" => {
-            let end = admin::CredentialsEndConsoleRequest {
+        "Credentials.SignOut" => {
+            let end = admin::CredentialsSignOutRequest {
                 identity: scope.replace("/guard/", "/operator/"),
                 reason: justification,
             };
-            CredentialsClient::new(channel).end_console(end).await.map(drop)
+            CredentialsClient::new(channel).sign_out(end).await.map(drop)
         }
         "Identities.Reinstate" => {
             let reinstate = admin::IdentitiesReinstateRequest {

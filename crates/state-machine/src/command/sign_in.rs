@@ -44,7 +44,7 @@ haltgate_decision::stored! {
         7 id: CredentialId,
         /// The SHA-256 digest of its secret.
         8 secret: Digest,
-        /// What happens to the login.
+        /// The effect on the login.
         9 purpose: SignInPurpose,
         /// The tags that the claims map to.
         10 tags: BTreeMap<Keyword, AttributeValue>,
@@ -65,7 +65,7 @@ haltgate_decision::stored! {
         2 Renewal,
     }
 
-    /// A step of a sign-in or of a refresh, before the issuer has vouched for the user.
+    /// A step of a sign-in or of a refresh, before the issuer has authenticated the user.
     pub enum UpdateLogin {
         /// Stores a request under its code.
         0 Request(String, Box<LoginRequest>),

@@ -127,7 +127,7 @@ impl<'a> Check<'a> {
     }
 
     /// Checks that the table of pending actions lists exactly the granted approvals, the first
-    /// requests under the two-person rule, the console sessions and the service tokens.
+    /// requests under the two-person rule and the console sessions.
     pub(super) fn pending_actions(&mut self) {
         for (key, row) in self.rows {
             let (action, is_pending) = match (key, row) {

@@ -41,12 +41,12 @@ haltgate_decision::stored! {
         3 issued_at: Timestamp,
         /// The log time at which it expires.
         4 expires_at: Timestamp,
-        /// The details of a console session or link.
-        5 console: Option<ConsoleSession>,
         /// Whether this key permits its holder to open shared sessions.
-        6 shared_sessions: bool,
+        5 shared_sessions: bool,
         /// Whether this service key can only engage halts.
-        7 halts_only: bool,
+        6 halts_only: bool,
+        /// The revocation keys of whoever issued a key. Revoking one of them lists the key.
+        7 issued_with: Vec<String>,
         /// The description of a key.
         8 label: Option<String>,
         /// The log time of a key's last verdict or registration, to within [`LAST_USE_INTERVAL`].
@@ -55,8 +55,8 @@ haltgate_decision::stored! {
         10 user: Option<Box<UserCredential>>,
         /// The details of a login that the CLI has saved.
         11 saved_login: Option<Box<SavedLogin>>,
-        /// The revocation keys of whoever issued a key. Revoking one of them lists the key.
-        12 issued_with: Vec<String>,
+        /// The details of a console session or link.
+        12 console: Option<ConsoleSession>,
     }
 
     /// A revoked API key. It is kept until it would have expired, so that attempts to use it can be

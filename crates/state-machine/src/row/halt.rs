@@ -109,7 +109,7 @@ impl Halt {
 
 impl FirstRequest {
     /// Returns whether `name` can confirm this release. That requires a different user than the
-    /// requester, and a request that has not expired. Certificates and service tokens with the same
+    /// requester, and a request that has not expired. Certificates and service keys with the same
     /// user name count as one user.
     pub fn is_confirmed_by(&self, name: &str, now: Timestamp) -> bool {
         now < self.at.plus(SECOND_APPROVAL_TIMEOUT)

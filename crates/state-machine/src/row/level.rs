@@ -132,7 +132,7 @@ impl fmt::Display for Requirement {
 }
 
 /// Returns whether an identity matches a pattern of the form `ROLE/NAME` or `cluster/ROLE/NAME`.
-/// A service token matches as its issuer, because the issuer chooses the name of the token.
+/// A service key matches as its issuer, because the issuer chooses the name of the key.
 pub fn matches_user(patterns: &[Pattern], identity: &str) -> bool {
     let Some((organization, role)) = parse_user(identity) else {
         return false;

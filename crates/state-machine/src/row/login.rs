@@ -44,7 +44,7 @@ haltgate_decision::stored! {
         /// The token, encrypted with a key that is derived from the login's secret.
         #[cbor(with = "minicbor::bytes")]
         0 encrypted_token: Vec<u8>,
-        /// The log time at which the issuer last vouched for the user with this login.
+        /// The log time at which the issuer last authenticated the user with this login.
         1 refreshed_at: Timestamp,
         /// The time at which the latest attempt since then started or failed, or zero.
         2 attempted_at: Timestamp,

@@ -123,7 +123,7 @@ pub(crate) fn insert(ctx: &mut ApplyContext<'_>, id: &CredentialId, new: Credent
         && others.len() >= LOGINS_MAX
         && let Some(first) = others.into_iter().min_by_key(|other| other.expires_at)
     {
-        remove(ctx, first)?;
+        end_login(ctx, first, "replaced by a newer login")?;
     }
     if let (Some(console), None) = (&new.console, &new.user) {
         let certificate = Principal {

@@ -91,7 +91,7 @@ pub(crate) fn key_revoked_entry(key: &Record<Credential>, entry: Entry) -> Entry
     }
 }
 
-/// Returns the revocation key that stands for a service key.
+/// Returns the revocation key of a service key.
 pub(crate) fn key_revocation_key(id: &CredentialId) -> String {
     format!("key/{id}")
 }

@@ -2,13 +2,14 @@
 
 use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, SessionId};
 use haltgate_state_machine::command::{
-    AbortCall, BudgetAction, ClearLabels, ControlSession, EraseArguments, IssueCredential, IssueToken,
-    ReconcileCall, Redeem, RevokeCredential, RevokeToken, SessionAction,
+    AbortCall, BudgetAction, ClearLabels, ControlSession, EraseArguments, IssueCredential, ReconcileCall,
+    Redeem, RevokeCredential, SessionAction,
 };
+use haltgate_state_machine::row::credential::{AGENT_KEYS, AGENT_KEYS_MAX, SERVICE_KEYS_MAX};
 use haltgate_state_machine::row::delegation::credential_id;
 use haltgate_state_machine::row::erasure::{ERASURES_PER_ORGANIZATION_MAX, Erasure, ErasureScope};
 use haltgate_state_machine::row::outcome::ReconciledOutcome;
-use haltgate_state_machine::row::{CREDENTIAL_TTL_MAX, CREDENTIALS_MAX, Key, Row, TOKENS_MAX, TokenAccess};
+use haltgate_state_machine::row::{CREDENTIAL_TTL_MAX, Key, Row};
 use haltgate_state_machine::{Command, Reply, Scope};
 
 use crate::inputs::keywords;
@@ -38,7 +39,6 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         Command::Decide(_) => "approve",
         Command::SetRevocation(_) => "revoke",
         Command::IssueCredential(_) | Command::RevokeCredential(_) => "API key",
-        Command::IssueToken(_) | Command::RevokeToken(_) => "token",
         Command::EraseArguments(_) => "erasure",
         // These use the same rows as `Engage` or `Decide`.
         Command::Release(_) | Command::DetectorReport(_) | Command::RevealSecrets(_) => return None,
@@ -50,11 +50,10 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         | Command::SignIn(_)
         | Command::SignOut(_)
         | Command::SuspendUser(_)
-        | Command::IssuePersonalKey(_)
+        | Command::UpdateLogin(_)
         | Command::RequireCheckIn(_)
         | Command::OpenConsole(_)
         | Command::TouchConsoleSession(_)
-        | Command::EndConsole(_)
         | Command::ViewArguments(_)
         | Command::RecordAuthFailure(_) => return None,
         // Only nodes and cluster-wide users send these.
@@ -76,17 +75,17 @@ pub fn key_id(number: usize) -> CredentialId {
 }
 
 impl Tenant {
-    /// Issues the maximum number of service tokens as the user `operator`.
-    pub fn issue_tokens(&mut self) {
-        for number in 0..TOKENS_MAX {
-            let reply = self.send(Command::IssueToken(IssueToken {
+    /// Issues the maximum number of service keys as the user `operator`.
+    fn issue_service_keys(&mut self) {
+        for number in 0..SERVICE_KEYS_MAX {
+            let reply = self.send(Command::IssueCredential(IssueCredential {
                 by: user("operator"),
                 id: key_id(number),
                 secret: Digest::sha256(b"secret"),
-                name: agent_id(),
-                role: "operator".into(),
-                organization: None,
-                access: TokenAccess::Standard,
+                holder: Some(user("operator")),
+                shared_sessions: false,
+                halts_only: false,
+                label: None,
                 valid_for: CREDENTIAL_TTL_MAX,
                 request: self.request(),
             }));
@@ -94,18 +93,23 @@ impl Tenant {
         }
     }
 
-    /// Sends the commands for API keys, erasures and tokens while their lists are full.
+    /// Sends the commands for API keys and erasures while their lists are full.
     pub fn use_full_lists(&mut self) {
-        for number in 1..CREDENTIALS_MAX {
+        for number in 1..AGENT_KEYS_MAX {
             self.store.write(
-                Key::CredentialIndex(organization(), key_id(TOKENS_MAX + number)),
+                Key::KeyIndex(
+                    organization().to_string(),
+                    AGENT_KEYS.to_owned(),
+                    key_id(SERVICE_KEYS_MAX + number),
+                ),
                 Some(Row::Empty),
             );
         }
         self.send(Command::IssueCredential(IssueCredential {
             by: user("admin"),
-            id: key_id(TOKENS_MAX),
-            holder: agent(),
+            id: key_id(SERVICE_KEYS_MAX),
+            holder: Some(agent()),
+            halts_only: false,
             secret: Digest::sha256(b"secret"),
             valid_for: CREDENTIAL_TTL_MAX,
             request: self.request(),
@@ -132,8 +136,8 @@ impl Tenant {
                 request: self.request(),
             }));
         }
-        self.issue_tokens();
-        self.send(Command::RevokeToken(RevokeToken {
+        self.issue_service_keys();
+        self.send(Command::RevokeCredential(RevokeCredential {
             by: user("admin"),
             id: key_id(0),
             reason: "test".into(),

@@ -5,10 +5,9 @@ use haltgate_decision::{
 };
 use haltgate_state_machine::command::{BudgetSettings, PostExec, PreExec, PutBundle, RecordHeartbeats};
 use haltgate_state_machine::reply::VerdictReply;
-use haltgate_state_machine::row::{Credential, Key, Read as _, TOKENS_MAX};
+use haltgate_state_machine::row::{Key, Read as _};
 use haltgate_state_machine::{Command, Guard, Reply};
 
-use crate::commands::key_id;
 use crate::inputs::{LISTS, budget, guard_with, guard_with_rules};
 use crate::tenant::{Tenant, guard_id, named, session_id, user};
 
@@ -335,29 +334,6 @@ fn revocation_stops_every_approval_before_it_has_canceled_them_all() {
     for call in calls {
         assert_eq!(verdict(tenant.call(call)).verdict, Verdict::Deny);
     }
-}
-
-#[test]
-fn tokens_of_a_revoked_user_stop_at_once_and_are_removed_over_several_commands() {
-    let mut tenant = Tenant::start();
-    let count = |tenant: &Tenant| tenant.store.count(|key| matches!(key, Key::TokenIndex(..)));
-    tenant.issue_tokens();
-    let (id, mut halt) = (key_id(TOKENS_MAX - 1), tenant.halt());
-    let Command::Engage(engage) = &mut halt else {
-        unreachable!()
-    };
-    engage.by = tenant.store.get::<Credential>(&id).unwrap().unwrap().holder;
-    engage.by.credential = Some(id);
-    assert!(matches!(tenant.send(halt.clone()), Reply::Halt(_)));
-
-    tenant.revoke("operator");
-    assert!((1..TOKENS_MAX).contains(&count(&tenant)));
-    assert_consistent(&tenant);
-    assert_refused(tenant.send(halt), "revoked");
-    assert_refused(tenant.set_revocation("operator", false), "retry");
-    tenant.wait(0, 10);
-    assert_eq!(count(&tenant), 0);
-    assert!(matches!(tenant.set_revocation("operator", false), Reply::Done(_)));
 }
 
 #[test]

@@ -27,7 +27,7 @@ mod sample_budgets;
 mod sample_values;
 mod scripts;
 mod seed;
-mod service_tokens;
+mod service_keys;
 mod sign_in;
 mod state_lookup;
 mod step;

@@ -4,8 +4,8 @@
 use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId, Timestamp};
 use haltgate_state_machine::Command;
 use haltgate_state_machine::command::{
-    AdvanceChannelCursor, ChangeChannel, ChannelAction, EndConsole, IssueCredential, OpenConsole, Principal,
-    PutBundle, RetireKey, RevokeCredential, SetPriceTable, SetRevocation, TouchConsoleSession,
+    AdvanceChannelCursor, ChangeChannel, ChannelAction, IssueCredential, OpenConsole, Principal, PutBundle,
+    RetireKey, RevokeCredential, SetPriceTable, SetRevocation, SignOut, TouchConsoleSession,
 };
 use haltgate_state_machine::row::channel::{ChannelEvent, ChannelFormat, Destination, Secret};
 use haltgate_state_machine::row::price::PriceFile;
@@ -30,10 +30,11 @@ pub fn rare_command(number: u32) -> Command {
         0 => Command::IssueCredential(IssueCredential {
             by,
             id,
-            holder: Principal::agent(
+            holder: Some(Principal::agent(
                 &OrganizationId::parse("acme").unwrap(),
                 &AgentId::parse("bot-1").unwrap(),
-            ),
+            )),
+            halts_only: false,
             secret,
             valid_for: DurationNs::from_secs(3_600),
             shared_sessions: false,
@@ -67,7 +68,7 @@ pub fn rare_command(number: u32) -> Command {
             until: None,
         }),
         4 => Command::TouchConsoleSession(TouchConsoleSession { id }),
-        5 => Command::EndConsole(EndConsole {
+        5 => Command::SignOut(SignOut {
             by,
             user: user(1),
             only: None,

@@ -20,14 +20,14 @@ use haltgate_decision::{
     SessionId, SessionKey, Timestamp, ToolName,
 };
 use haltgate_state_machine::command::{
-    AdvanceChannelCursor, ControlSession, EndSession, Engage, Execution, Init, IssueCredential, IssueToken,
-    Params, PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register,
-    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, RevokeToken, SessionAction,
-    SetPriceTable, SetRevocation, Usage,
+    AdvanceChannelCursor, ControlSession, EndSession, Engage, Execution, Init, IssueCredential, Params,
+    PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register,
+    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, SessionAction, SetPriceTable,
+    SetRevocation, Usage,
 };
 use haltgate_state_machine::reply::{Reply, VerdictReply};
 use haltgate_state_machine::row::price::PriceFile;
-use haltgate_state_machine::row::{CREDENTIAL_TTL_MIN, Chain, HaltMode, Key, Row, TokenAccess};
+use haltgate_state_machine::row::{CREDENTIAL_TTL_MIN, Chain, HaltMode, Key, Row};
 use haltgate_state_machine::{Applied, Batch, Change, Command, Overlay, Position, VERSION, invariants};
 use output::{format_entry, format_reply};
 use parse::{
@@ -287,7 +287,11 @@ impl Script {
                 Command::IssueCredential(IssueCredential {
                     by: operator(args)?,
                     id: CredentialId::parse(args.next_pos().ok_or("missing API key ID")?)?,
-                    holder: self.agent_named(holder)?,
+                    holder: Some(match haltgate_decision::identity::Identity::parse_user(holder) {
+                        Ok(service) => Principal::from(&service),
+                        Err(_) => self.agent_named(holder)?,
+                    }),
+                    halts_only: false,
                     secret: Digest::sha256(b"secret"),
                     valid_for: args
                         .take_key("ttl")
@@ -297,7 +301,6 @@ impl Script {
                     label: None,
                 })
             }
-            "issue-token" | "revoke-token" => self.token_command(name, args)?,
             "console-link" | "console-open" | "console-touch" | "console-end" => console_command(name, args)?,
             "channel" | "delete-channel" => self.channel_command(name, args)?,
             "advance-cursor" => Command::AdvanceChannelCursor(AdvanceChannelCursor {
@@ -456,31 +459,6 @@ impl Script {
             execution: Execution::from_name(args.take_key("execution").unwrap_or("completed"))
                 .ok_or("unknown `execution` value")?,
             attempt: args.take_key("attempt").map(AttemptToken::parse).transpose()?,
-        })
-    }
-
-    fn token_command(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
-        let by = operator(args)?;
-        let id = CredentialId::parse(args.next_pos().ok_or("missing token ID")?)?;
-        let request = required(request(args)?, &format!("{name}{}", self.index));
-        Ok(match name {
-            "issue-token" => Command::IssueToken(IssueToken {
-                by,
-                id,
-                secret: Digest::sha256(b"secret"),
-                name: AgentId::parse("pager")?,
-                role: "operator".to_owned(),
-                organization: args.take_key("org").map(OrganizationId::parse).transpose()?,
-                access: TokenAccess::Standard,
-                valid_for: CREDENTIAL_TTL_MIN,
-                request,
-            }),
-            _ => Command::RevokeToken(RevokeToken {
-                by,
-                id,
-                reason: "lost".to_owned(),
-                request,
-            }),
         })
     }
 

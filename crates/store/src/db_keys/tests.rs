@@ -307,11 +307,8 @@ fn encoding_is_stable() {
         ),
         (Key::Credential(CredentialId::parse("k").unwrap()), "146b0000"),
         (
-            Key::CredentialIndex(
-                OrganizationId::parse("o").unwrap(),
-                CredentialId::parse("k").unwrap(),
-            ),
-            "156f00006b0000",
+            Key::KeyIndex("o".to_owned(), "g".to_owned(), CredentialId::parse("k").unwrap()),
+            "156f00006700006b0000",
         ),
         (
             Key::LoginIndex("p".to_owned(), CredentialId::parse("k").unwrap()),

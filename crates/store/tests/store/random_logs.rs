@@ -285,11 +285,8 @@ fn kind(command: &Command) -> &'static str {
         Command::SetRevocation(_) => "SetRevocation",
         Command::IssueCredential(_) => "IssueCredential",
         Command::RevokeCredential(_) => "RevokeCredential",
-        Command::IssueToken(_) => "IssueToken",
-        Command::RevokeToken(_) => "RevokeToken",
         Command::OpenConsole(_) => "OpenConsole",
         Command::TouchConsoleSession(_) => "TouchConsoleSession",
-        Command::EndConsole(_) => "EndConsole",
         Command::ChangeChannel(_) => "ChangeChannel",
         Command::AdvanceChannelCursor(_) => "AdvanceChannelCursor",
         Command::SetPriceTable(_) => "SetPriceTable",
@@ -297,6 +294,6 @@ fn kind(command: &Command) -> &'static str {
         Command::SignIn(_) => "SignIn",
         Command::SignOut(_) => "SignOut",
         Command::SuspendUser(_) => "SuspendUser",
-        Command::IssuePersonalKey(_) => "IssuePersonalKey",
+        Command::UpdateLogin(_) => "UpdateLogin",
     }
 }

@@ -91,9 +91,9 @@ def test_stop_page_shows_circuits_and_detectors(
     cluster.put_guard('max_total_calls = 1\nbreakers.trip_policy = "every_denial"')
     session = client.session("looping")
     until(lambda: session.ask("read", {}).reason == "circuit_open")
-    token = cluster.cli("access", "token", "issue", "fraud", "--role=detector", "--org=acme")
+    key = cluster.cli("access", "api-key", "issue", "org/acme/detector/fraud")["key"]
     report = {"scope": "org/acme/agent/other", "severity": "SEVERITY_HIGH", "reason": "spike"}
-    cluster.post(0, "/v1/admin/detectors/report", report, token["token"])
+    cluster.post(0, "/v1/admin/detectors/report", report, key)
     require = "haltgate kill detector set frad org/acme/agent/other --every"
     assert "frad has not checked in yet" in cluster.shell(f"{require} 1h").stderr
     page = signed_in("operator")

@@ -129,7 +129,8 @@ fn last_use_of_a_key_is_written_once_per_interval() {
     world.apply(Command::IssueCredential(IssueCredential {
         by: root(),
         id: id.clone(),
-        holder: world.default_call(1).by,
+        holder: Some(world.default_call(1).by),
+        halts_only: false,
         secret: Digest::sha256(b"secret"),
         valid_for: DurationNs::from_secs(3_600),
         request: request("issue"),

@@ -8,7 +8,7 @@ use haltgate_decision::policy::{Denied, Matched};
 use haltgate_decision::{ApprovalId, CredentialId, Digest, OrganizationId, RuleId, SessionId};
 use haltgate_state_machine::Command;
 use haltgate_state_machine::command::{
-    ApprovalDecision, Decide, EndConsole, OpenConsole, Principal, RuleFacts, Successor, TouchConsoleSession,
+    ApprovalDecision, Decide, OpenConsole, Principal, RuleFacts, SignOut, Successor, TouchConsoleSession,
 };
 use haltgate_state_machine::row::{Key, Row};
 
@@ -160,7 +160,7 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
     };
     Ok(match name {
         "console-touch" => Command::TouchConsoleSession(TouchConsoleSession { id: id()? }),
-        "console-end" => Command::EndConsole(EndConsole {
+        "console-end" => Command::SignOut(SignOut {
             only: by.credential.clone(),
             by,
             user: operator(user_organization)?,

@@ -33,7 +33,8 @@ const SETUP: &str = "\
     channel org/acme/channel/chat 'https://a.example/';\
     channel org/globex/own/channel/chat 'https://a.example/' by=globex;\
     issue-api-key k1;issue-api-key k2 to=org/globex/agent/bot-1 by=globex;\
-    issue-token t1;issue-token t2 org=acme;issue-token t3 by=globex";
+    issue-api-key t1 to=cluster/operator/pager;issue-api-key t2 to=org/acme/operator/pager;\
+    issue-api-key t3 to=org/globex/operator/pager by=globex";
 /// The setup after one of the [`LIMITS`]. Session 7 is a worker of session 5.
 const SESSIONS: &str = "\
     budget org/acme/own/budget/spare 100 by=acme;\
@@ -129,8 +130,8 @@ const CHOICES: &[(&str, &str)] = &[
              partial=true req=p$n cost=50 in=9999|cost=1 stated=500 in=1"),
     ("notification", "channel $channel 'https://b.example/'|channel $channel event=halts|delete-channel $channel"),
     ("channel", "channel/chat|org/$org/channel/chat|org/$org/own/channel/chat"),
-    ("access", "issue-api-key $credential to=org/$org/agent/bot-1|issue-token $credential org=$org|\
-                revoke-api-key $credential|revoke-token $credential"),
+    ("access", "issue-api-key $credential to=org/$org/agent/bot-1|\
+                issue-api-key $credential to=org/$org/operator/pager|revoke-api-key $credential"),
     ("credential", "k1|k2|t1|t2|t3|new|new"),
     ("mode", "|mode=pause|mode=drain|mode=drain ttl=1s|mode=drain ttl=30s"),
     ("control", "pause|resume|resume|reset|terminate"),
@@ -196,7 +197,6 @@ fn tenant_cannot_escape_the_cluster_or_affect_another_tenant() {
         "channel_changed",
         "credential_issued",
         "credential_revoked",
-        "token_issued",
         "budget_overrun",
         "hitl_transition:approve",
         "observe:budget_overrun",
@@ -509,7 +509,7 @@ fn protected_objects(script: &Script) -> Vec<(&Key, Row)> {
         (_, Row::Credential(credential)) => {
             let organization = credential.holder.organization.as_ref();
             organization.is_none_or(|id| id.as_str() != "acme")
-                || (credential.token_access.is_some() && credential.issued_by.starts_with("cluster/"))
+                || (credential.is_service_key() && credential.issued_by.starts_with("cluster/"))
         }
         _ => false,
     };

@@ -49,7 +49,6 @@ pub fn format_reply(reply: &Reply) -> String {
             Some(reason) => format!("not redeemed: {reason}"),
         },
         Reply::Session(status, _) => format!("session {status:?}"),
-        Reply::SignedIn(user, _) => format!("signed in as {}", user.id()),
         Reply::HeartbeatsLeft(sessions) => format!("{} heartbeats left", sessions.len()),
         Reply::TimersFired(more_due) => format!("timers fired, more due: {more_due}"),
         Reply::Approval(approval) => {

@@ -6,7 +6,8 @@ use haltgate_decision::{
     AgentId, AttributeValue, CredentialId, Digest, DurationNs, Keyword, NanoUsd, OrganizationId, SessionKey,
 };
 use haltgate_state_machine::command::{
-    Delegate, IssuePersonalKey, OpenConsole, PreExec, Principal, Request, SetIssuer, SetRevocation, SignIn,
+    Delegate, IssueCredential, OpenConsole, PreExec, Principal, Request, SetIssuer, SetRevocation, SignIn,
+    SignInPurpose, SignOut,
 };
 use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::row::delegation::credential_id;
@@ -111,18 +112,33 @@ pub fn sign_in(rows: &Rows, subject: &str, user: &str, roles: &[&str]) -> SignIn
         roles: roles.iter().map(|role| (*role).to_owned()).collect(),
         id: unique_id(),
         secret: Digest::sha256(&[]),
-        for_console: false,
+        purpose: SignInPurpose::Login,
+        refresh_token: None,
+        request: None,
     }
 }
 
 pub fn issue_key(by: &Principal) -> Command {
-    Command::IssuePersonalKey(IssuePersonalKey {
+    Command::IssueCredential(IssueCredential {
         by: by.clone(),
         id: unique_id(),
         secret: Digest::sha256(&[]),
         valid_for: DurationNs::from_secs(30 * 24 * 3600),
         label: None,
         request: new_request(),
+        holder: None,
+        shared_sessions: false,
+        halts_only: false,
+    })
+}
+
+/// Returns a command that ends the caller's login.
+pub fn sign_out(by: &Principal) -> Command {
+    Command::SignOut(SignOut {
+        by: by.clone(),
+        user: by.clone(),
+        only: by.credential.clone(),
+        reason: String::new(),
     })
 }
 
@@ -163,7 +179,7 @@ pub fn open_run(by: &Principal) -> Command {
 #[track_caller]
 pub fn holder(rows: &Rows, reply: Reply) -> Principal {
     let id = match reply {
-        Reply::Issued(issued) | Reply::SignedIn(_, issued) => issued.id,
+        Reply::Issued(issued) => issued.id,
         Reply::Registered(child) => credential_id(&child.session).unwrap(),
         other => panic!("{other:?}"),
     };
@@ -221,6 +237,15 @@ impl World {
     #[track_caller]
     pub fn login(&mut self, subject: &str, user: &str, roles: &[&str]) -> Principal {
         self.obtain(Command::SignIn(sign_in(&self.rows, subject, user, roles)))
+    }
+
+    /// Signs ada in to the console, and returns her link.
+    #[track_caller]
+    pub fn console_link(&mut self, roles: &[&str]) -> Principal {
+        self.obtain(Command::SignIn(SignIn {
+            purpose: SignInPurpose::Console,
+            ..sign_in(&self.rows, "1", "ada", roles)
+        }))
     }
 
     #[track_caller]

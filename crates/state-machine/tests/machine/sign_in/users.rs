@@ -2,17 +2,19 @@
 
 use haltgate_decision::{AttributeValue, Digest, DurationNs, HaltMode, NanoUsd, OrganizationId, Verdict};
 use haltgate_state_machine::command::{
-    BudgetAction, ChangeBudget, EndConsole, Engage, IssueCredential, IssueToken, PreExec, Principal,
-    RevokeCredential, SignIn, SignOut, SuspendUser,
+    BudgetAction, ChangeBudget, Engage, IssueCredential, PreExec, Principal, RevokeCredential, SignIn,
+    SignInPurpose, SignOut, SuspendUser, UpdateLogin,
 };
 use haltgate_state_machine::query::{self, Page};
-use haltgate_state_machine::row::user::{DAILY_SESSIONS_MAX, LOGINS_MAX, PERSONAL_KEYS_MAX};
-use haltgate_state_machine::row::{Credential, Issuer, Key, Read, Row, TokenAccess, bytes};
+use haltgate_state_machine::row::credential::{AGENT_KEYS, PERSONAL_KEYS_MAX};
+use haltgate_state_machine::row::login::{LOGINS_MAX, Refresh};
+use haltgate_state_machine::row::user::DAILY_SESSIONS_MAX;
+use haltgate_state_machine::row::{Credential, Issuer, Key, Read, Row, bytes};
 use haltgate_state_machine::{Command, Guard, Reply, Scope};
 
 use super::fixture::{
     ADA, HOUR, ROOT, World, acting_as, caller, issue_key, issuer, name, new_request, open_console, open_run,
-    set_named, set_revoked, sign_in, value,
+    set_named, set_revoked, sign_in, sign_out, value,
 };
 use crate::sample_budgets;
 
@@ -79,7 +81,8 @@ fn issue_ordinary_key() -> Command {
     Command::IssueCredential(IssueCredential {
         by: caller(ROOT),
         id: haltgate_decision::CredentialId::parse("ordinary").unwrap(),
-        holder: Principal::agent(&acme(), &name("bot-1")),
+        holder: Some(Principal::agent(&acme(), &name("bot-1"))),
+        halts_only: false,
         secret: Digest::sha256(&[]),
         valid_for: DurationNs::from_secs(3600),
         request: new_request(),
@@ -208,21 +211,10 @@ fn credentials_stay_within_their_purpose() {
     };
     let login = world.login("1", "ada", &["operator"]);
     let key = world.obtain(issue_key(&login));
-    let link = world.obtain(open_console(&login));
-    let token = IssueToken {
-        by: acting_as(&login, OPERATOR),
-        id: haltgate_decision::CredentialId::parse("token").unwrap(),
-        secret: Digest::sha256(&[]),
-        name: name("token"),
-        role: "operator".into(),
-        organization: None,
-        access: TokenAccess::Standard,
-        valid_for: DurationNs::from_secs(3600),
-        request: new_request(),
-    };
+    let link = world.console_link(&["operator"]);
     for command in [
         Command::SignIn(foreign),
-        Command::IssueToken(token),
+        open_console(&login),
         halt_ada(login.clone()),
         halt_ada(acting_as(&key, OPERATOR)),
         issue_key(&key),
@@ -238,15 +230,16 @@ fn credentials_stay_within_their_purpose() {
     let console = world.obtain(open_console(&link));
     world.accepts(issue_key(&console));
     world.refuses(open_console(&console), "permission denied");
-    world.accepts(Command::EndConsole(EndConsole {
+    world.accepts(Command::SignOut(SignOut {
         by: caller(ROOT),
         user: caller(OPERATOR),
         only: None,
         reason: "test".into(),
     }));
-    assert!(!world.is_valid(&console));
+    assert!(!world.is_valid(&console) && !world.is_valid(&login));
+    let login = world.login("1", "ada", &["operator"]);
     for _ in 0..2 {
-        world.accepts(Command::SignOut(SignOut { by: login.clone() }));
+        world.accepts(sign_out(&login));
     }
     assert!(world.is_valid(&key) && !world.is_valid(&login));
 }
@@ -262,7 +255,7 @@ fn personal_keys_have_a_quota_for_each_user() {
         !world
             .rows
             .keys()
-            .any(|key| matches!(key, Key::CredentialIndex(..)))
+            .any(|key| matches!(key, Key::KeyIndex(_, group, _) if group == AGENT_KEYS))
     );
     let bob = world.login("2", "bob", &[]);
     world.accepts(issue_key(&bob));
@@ -295,7 +288,7 @@ fn new_login_replaces_the_oldest_and_a_retry_replaces_none() {
     let command = Command::SignIn(sign_in(&world.rows, "1", "ada", &[]));
     assert_eq!(world.obtain(command.clone()), world.obtain(command));
     assert!(!world.is_valid(&logins[0]) && world.is_valid(&logins[1]));
-    world.now += HOUR;
+    world.now += 72 * HOUR;
     world.accepts(Command::FireTimers);
     assert!(!world.rows.keys().any(|key| matches!(key, Key::Credential(_))));
 }
@@ -458,10 +451,7 @@ fn revoking_any_identity_ends_all_credentials_of_the_user() {
         let mut world = World::with_issuer(&issuer(&roles));
         let (login, bob) = (world.login("1", "ada", &roles), world.login("2", "bob", &[]));
         let key = world.obtain(issue_key(&login));
-        let link = world.obtain(Command::SignIn(SignIn {
-            for_console: true,
-            ..sign_in(&world.rows, "1", "ada", &roles)
-        }));
+        let link = world.console_link(&roles);
         let console = world.obtain(open_console(&link));
         world.call_as(&key);
         let child = world.delegate_as(&key);
@@ -512,7 +502,7 @@ fn tenant_revokes_only_its_part_of_a_cluster_user() {
     };
     let (key, link) = (
         world.obtain(issue_key(&login)),
-        world.obtain(open_console(&login)),
+        world.console_link(&["cluster/admin"]),
     );
     world.accepts(set_named(admin, "sso", Some(issuer(&["admin"]))));
     world.accepts(set_revoked(caller("org/acme/admin/ann"), ADA, true));
@@ -521,6 +511,53 @@ fn tenant_revokes_only_its_part_of_a_cluster_user() {
         [true, true, false]
     );
     assert_eq!(query::issuer_proposals(&world.rows).unwrap().len(), 1);
+}
+
+#[test]
+fn only_its_own_account_renews_a_login_and_only_until_it_ends() {
+    let mut world = World::with_issuer(&issuer(&["operator"]));
+    let login = world.login("1", "ada", &["operator"]);
+    let renewal = |world: &World, subject, user| {
+        Command::SignIn(SignIn {
+            id: login.credential.clone().unwrap(),
+            purpose: SignInPurpose::Renewal,
+            ..sign_in(&world.rows, subject, user, &[])
+        })
+    };
+    world.refuses(renewal(&world, "2", "eve"), "another account");
+    world.now += 71 * HOUR;
+    world.accepts(renewal(&world, "1", "ada"));
+    world.now += 71 * HOUR;
+    world.accepts(issue_key(&login));
+    world.refuses(halt_ada(acting_as(&login, OPERATOR)), "permission denied");
+    world.accepts(sign_out(&login));
+    world.refuses(renewal(&world, "1", "ada"), "has ended");
+}
+
+#[test]
+fn only_one_node_claims_a_refresh_token() {
+    let mut world = World::with_issuer(&issuer(&[]));
+    let login = world.obtain(Command::SignIn(SignIn {
+        refresh_token: Some(vec![1]),
+        ..sign_in(&world.rows, "1", "ada", &[])
+    }));
+    let id = login.credential.clone().unwrap();
+    let stored = Read::get::<Credential>(&world.rows, &id).unwrap().unwrap();
+    let seen = stored.saved_login.unwrap().refresh.unwrap();
+    let claim = |nanos| Refresh {
+        attempted_at: haltgate_decision::Timestamp::from_nanos(nanos),
+        is_running: true,
+        ..seen.clone()
+    };
+    let swap =
+        |old: &Refresh, new| Command::UpdateLogin(UpdateLogin::SwapRefresh(id.clone(), old.clone(), new));
+    for _ in 0..2 {
+        world.accepts(swap(&seen, Some(claim(1))));
+    }
+    world.refuses(swap(&seen, Some(claim(2))), "retry");
+    world.refuses(swap(&claim(2), None), "retry");
+    world.accepts(swap(&claim(1), None));
+    assert!(!world.is_valid(&login));
 }
 
 #[test]
@@ -553,7 +590,7 @@ fn signing_in_again_resets_no_budget_halt_or_breaker() {
         let denied = world.call_as(&key);
         assert_eq!(denied.verdict, Verdict::Deny);
         world.accepts(revoke_key(&login, &key));
-        world.accepts(Command::SignOut(SignOut { by: login }));
+        world.accepts(sign_out(&login));
         let login = world.login("1", "ada", &[]);
         let key = world.obtain(issue_key(&login));
         assert_eq!(world.call_as(&key).reason, denied.reason);
@@ -571,7 +608,7 @@ fn ordinary_key_stores_no_fields_for_issuers() {
         .unwrap()
         .unwrap();
     let fields = [bytes(&by), bytes(&key)].map(|bytes| minicbor::Decoder::new(&bytes).array().unwrap());
-    assert_eq!(fields, [Some(4), Some(7)]);
+    assert_eq!(fields, [Some(4), Some(8)]);
 }
 
 #[test]

@@ -1,27 +1,26 @@
-//! Tests of the rules that the state machine enforces for service tokens, whatever a node proposes.
+//! Tests of the rules that the state machine enforces for service keys, whatever a node proposes.
 
 use haltgate_audit::Kind;
-use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, Timestamp};
+use haltgate_decision::{CredentialId, Digest, DurationNs, Timestamp};
 use haltgate_state_machine::command::{
-    BudgetAction, BudgetSettings, ChangeBudget, IssueToken, Principal, RevokeToken,
+    BudgetAction, BudgetSettings, ChangeBudget, IssueCredential, Principal, RevokeCredential,
 };
-use haltgate_state_machine::row::TokenAccess;
 use haltgate_state_machine::{Command, Guard, Reply};
 
 use crate::restore_helpers;
 use crate::sample_values::request;
 use crate::sign_in::fixture::{HOUR, ROOT, World, caller};
 
-/// Returns a command that issues an operator token whose name and ID are `name`.
-fn issue_command(by: Principal, name: &str, access: TokenAccess) -> Command {
-    Command::IssueToken(IssueToken {
+/// Returns a command that issues an operator's key whose name and ID are `name`.
+fn issue_command(by: Principal, name: &str, halts_only: bool) -> Command {
+    Command::IssueCredential(IssueCredential {
         by,
         id: CredentialId::parse(name).unwrap(),
         secret: Digest::sha256(&[]),
-        name: AgentId::parse(name).unwrap(),
-        role: "operator".to_owned(),
-        organization: None,
-        access,
+        holder: Some(caller(&format!("cluster/operator/{name}"))),
+        halts_only,
+        shared_sessions: false,
+        label: None,
         valid_for: DurationNs::from_secs(3_600),
         request: request(name, ""),
     })
@@ -49,39 +48,37 @@ fn assert_refused(reply: &Reply, expected: &str) {
     );
 }
 
-fn issue(world: &mut World, name: &str, access: TokenAccess) -> Principal {
-    world.apply(issue_command(caller(ROOT), name, access));
+fn issue(world: &mut World, name: &str, halts_only: bool) -> Principal {
+    world.apply(issue_command(caller(ROOT), name, halts_only));
     find(world, name).unwrap()
 }
 
-/// Returns the caller that a token authenticates, if the token exists.
+/// Returns the caller that a key authenticates, if the key exists.
 fn find(world: &World, name: &str) -> Option<Principal> {
     let id = CredentialId::parse(name).unwrap();
-    let token = haltgate_state_machine::query::credential(&world.rows, &id).unwrap()?;
+    let key = haltgate_state_machine::query::credential(&world.rows, &id).unwrap()?;
     Some(Principal {
         credential: Some(id),
-        ..token.holder
+        ..key.holder
     })
 }
 
 #[test]
-fn token_stays_within_its_limits() {
+fn service_key_stays_within_its_limits() {
     let mut world = World::with_guard(Guard::unlimited());
-    let billing = issue(&mut world, "billing", TokenAccess::Standard);
-    let pager = issue(&mut world, "pager", TokenAccess::HaltsOnly);
+    let billing = issue(&mut world, "billing", false);
+    let pager = issue(&mut world, "pager", true);
 
     let reply = world.apply(grant(billing.clone(), "a"));
     assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
     let entry = world.entries.last().unwrap();
     assert_eq!(entry.operator_id, "cluster/operator/root:billing");
     assert_eq!(entry.credential_id, "billing");
-    for command in [
-        grant(pager, "c"),
-        grant(caller(&billing.name), "d"),
-        issue_command(billing.clone(), "child", TokenAccess::Standard),
-    ] {
-        assert_refused(&world.apply(command), "limits of the service token");
-    }
+    assert_refused(&world.apply(grant(pager, "c")), "can only engage halts");
+    assert_refused(
+        &world.apply(issue_command(billing.clone(), "child", false)),
+        "needs a user",
+    );
     world.now += HOUR;
     assert_refused(&world.apply(grant(billing, "e")), "has expired");
     world.apply(Command::FireTimers);
@@ -92,13 +89,13 @@ fn token_stays_within_its_limits() {
 }
 
 #[test]
-fn restore_revokes_every_token() {
+fn restore_revokes_every_service_key() {
     let mut world = World::with_guard(Guard::unlimited());
-    issue(&mut world, "billing", TokenAccess::Standard);
-    issue(&mut world, "pager", TokenAccess::HaltsOnly);
-    let leaked = issue(&mut world, "leaked", TokenAccess::HaltsOnly);
+    issue(&mut world, "billing", false);
+    issue(&mut world, "pager", true);
+    let leaked = issue(&mut world, "leaked", true);
     let backup = world.rows.clone();
-    world.apply(Command::RevokeToken(RevokeToken {
+    world.apply(Command::RevokeCredential(RevokeCredential {
         by: caller(ROOT),
         id: leaked.credential.unwrap(),
         reason: "test".to_owned(),
@@ -110,7 +107,7 @@ fn restore_revokes_every_token() {
         ["billing", "pager", "leaked"].map(|name| find(&world, name).is_some()),
         [false; 3]
     );
-    let revocations = chain.iter().filter(|entry| entry.kind == Kind::TokenRevoked);
+    let revocations = chain.iter().filter(|entry| entry.kind == Kind::CredentialRevoked);
     assert_eq!(revocations.count(), 3);
     assert_eq!(
         haltgate_state_machine::invariants::violations(&world.rows),
