@@ -90,6 +90,9 @@ pub struct Pool {
     pub(crate) login: Option<Bearer>,
 }
 
+/// Held while this process waits for its user to confirm a request.
+static CONFIRMATIONS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 /// The connections that were created for one version of the certificate files.
 #[derive(Debug)]
 struct Connections {
@@ -245,6 +248,11 @@ impl Pool {
         })
     }
 
+    /// Returns whether the requests carry a login.
+    pub const fn has_login(&self) -> bool {
+        self.login.is_some()
+    }
+
     /// Creates a pool for the same nodes that has its own connections.
     pub(crate) fn duplicate(&self) -> Result<Self, OpenError> {
         Ok(Self {
@@ -342,14 +350,25 @@ impl Pool {
     /// or otherwise the last connection error.
     pub async fn call<M: Unary>(&self, message: &M, timeout: Duration) -> Result<M::Reply, Status> {
         let request = encode(message);
-        let mut result = self.call_encoded(M::RPC, request.clone(), timeout).await;
+        let send = || self.call_encoded(M::RPC, request.clone(), timeout);
+        let needs_confirmation = |result: &Result<_, Status>| {
+            let code = result
+                .as_ref()
+                .err()
+                .map(|status| crate::RpcError::from_status(status).code);
+            code == Some(haltgate_protocol::Code::ConfirmationRequired)
+        };
+        let mut result = send().await;
         if let Some(Bearer::Changing(login)) = &self.login
-            && result.as_ref().is_err_and(|status| {
-                crate::RpcError::from_status(status).code == haltgate_protocol::Code::ConfirmationRequired
-            })
+            && needs_confirmation(&result)
         {
-            login.confirm(M::RPC, request.clone()).await?;
-            result = self.call_encoded(M::RPC, request, timeout).await;
+            // The user confirms one request at a time, and that can also permit the waiting ones.
+            let _turn = CONFIRMATIONS.lock().await;
+            result = send().await;
+            if needs_confirmation(&result) {
+                login.confirm(M::RPC, request.clone()).await?;
+                result = send().await;
+            }
         }
         decode_response(result?).map(Response::into_inner)
     }

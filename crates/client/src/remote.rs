@@ -250,6 +250,8 @@ fn describe(status: &Status) -> String {
             format!("{}: {}", error.code, error.message)
         }
         Some(error) => format!("{}: {}: {}", error.code, error.field, error.message),
+        // The error of a saved login is complete.
+        None if status.code() == Code::Unauthenticated => status.message().to_owned(),
         None => format!("request failed ({:?}): {}", status.code(), status.message()),
     }
 }

@@ -5,7 +5,7 @@
 //! agents receive that key.
 //!
 //! The key works only while the issuer accepts the user. A node asks the issuer when it sees the
-//! login token, so using either credential *checks in* with that token from time to time.
+//! login token, so using either credential sends that token from time to time.
 
 mod api;
 mod error;
@@ -33,9 +33,9 @@ use crate::files::{AtomicFile, create_private_dir};
 use crate::local_node::state_dir;
 
 const LOGINS_DIR: &str = "logins";
-/// How long a request waits for a check-in. It must not hold up a tool call or the kill switch.
-const CHECK_IN_TIMEOUT: Duration = Duration::from_secs(3);
-/// The delay before a failed check-in is repeated.
+/// How long a request waits for a refresh. It must not hold up a tool call or the kill switch.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay before a failed refresh is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The time limit for taking the lock. It covers another process's requests.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(45);
@@ -52,12 +52,12 @@ pub struct SavedLogin {
     pub url: String,
     /// A copy of the CA certificates for verifying the nodes, or `None` for those of the system.
     pub ca: Option<PathBuf>,
-    /// The user as of the last check-in.
+    /// The user as of the last refresh.
     pub profile: Profile,
     token: String,
     agent_key: Option<AgentKey>,
     signed_in_at: SystemTime,
-    check_in_at: SystemTime,
+    refresh_at: SystemTime,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -87,7 +87,7 @@ impl SavedLogin {
         let (token, profile) = Box::pin(api.sign_in()).await?;
 
         let (_lock, now) = (lock(&url).await?, SystemTime::now());
-        let check_in_at = next_check_in(&profile);
+        let refresh_at = next_refresh(&profile);
         let mut login = Self {
             url,
             ca: None,
@@ -95,7 +95,7 @@ impl SavedLogin {
             token,
             agent_key: None,
             signed_in_at: now,
-            check_in_at,
+            refresh_at,
         };
         if let Some(source) = ca {
             let (copy, pem) = (
@@ -107,17 +107,15 @@ impl SavedLogin {
         }
         if let Ok(mut previous) = Self::load(&login.url) {
             // Keeping the agent key saves quota, unless it was revoked or is another user's.
-            let owner = format!("org/{}/user/{}", login.profile.organization, login.profile.user);
-            let request = admin::CredentialsListRequest {
-                page_size: 1_000,
-                ..Default::default()
-            };
-            let keys = login.call(request).await.unwrap_or_default().credentials;
-            let is_own = |key: &mut AgentKey| {
-                keys.iter()
-                    .any(|listed| listed.key_id == key.id && listed.owner == owner)
-            };
-            login.agent_key = previous.agent_key.take_if(is_own);
+            let [new, old] =
+                [&login, &previous].map(|login| (&login.profile.organization, &login.profile.user));
+            let is_same_user = new == old;
+            let listed = login.call(admin::CredentialsListRequest::default()).await.ok();
+            let all_keys = listed.filter(|page| page.next_page_token.is_empty());
+            login.agent_key = previous.agent_key.take_if(|key| {
+                is_same_user
+                    && all_keys.is_none_or(|all| all.credentials.iter().any(|other| other.key_id == key.id))
+            });
             // The previous login has usually ended.
             let _ended = Box::pin(previous.revoke()).await;
         }
@@ -178,27 +176,27 @@ impl SavedLogin {
         }
     }
 
-    /// Returns a client that sends the agent key, and checks in for as long as it is used.
+    /// Returns a client that sends the agent key, and refreshes the login for as long as it is used.
     pub fn agent_client(&self) -> Result<Client, LoginError> {
         Ok(self.client()?.with_token_source(self.agent_key_source()))
     }
 
-    /// Returns a source that supplies [`Self::agent_key`], and checks in if a node rejects it.
+    /// Returns a source that supplies [`Self::agent_key`], and refreshes the login if a node rejects it.
     pub fn agent_key_source(&self) -> Arc<dyn TokenSource> {
         Arc::new(AgentKeySource(self.clone()))
     }
 
     /// Returns the agent key, and issues it if necessary. An existing key is returned even if the
-    /// check-in fails, because the cluster decides how long the key works.
+    /// refresh fails, because the cluster decides how long the key works.
     pub async fn agent_key(&self) -> Result<String, LoginError> {
         let login = Self::load(&self.url)?;
-        let has_checked_in = login.check_in_if_due().await;
+        let is_refreshed = login.refresh_if_due().await;
         let key = login
             .agent_key
             .as_ref()
             .filter(|key| key.age().as_secs() < u64::from(AGENT_KEY_SECONDS));
         match key {
-            Some(key) if has_checked_in && key.age() >= AGENT_KEY_RENEWAL => {
+            Some(key) if is_refreshed && key.age() >= AGENT_KEY_RENEWAL => {
                 Ok(Box::pin(self.issue_agent_key())
                     .await
                     .unwrap_or_else(|_| key.key.clone()))
@@ -208,26 +206,26 @@ impl SavedLogin {
         }
     }
 
-    /// Checks in if that is due, and returns whether it has.
-    async fn check_in_if_due(&self) -> bool {
+    /// Refreshes the login if that is due, and returns whether it has.
+    async fn refresh_if_due(&self) -> bool {
         let attempt = async {
             // Saving first keeps other processes from waiting too.
-            self.update(|login| login.check_in_at = SystemTime::now() + RETRY_DELAY)
+            self.update(|login| login.refresh_at = SystemTime::now() + RETRY_DELAY)
                 .await?;
-            self.check_in().await
+            self.refresh().await
         };
-        self.check_in_at <= SystemTime::now()
+        self.refresh_at <= SystemTime::now()
             && matches!(
-                tokio::time::timeout(CHECK_IN_TIMEOUT, Box::pin(attempt)).await,
+                tokio::time::timeout(REFRESH_TIMEOUT, Box::pin(attempt)).await,
                 Ok(Ok(()))
             )
     }
 
-    async fn check_in(&self) -> Result<(), LoginError> {
+    async fn refresh(&self) -> Result<(), LoginError> {
         let profile = LoginApi::new(&self.url, self.ca.as_deref())?
             .profile(&self.token)
             .await?;
-        self.update(|login| (login.check_in_at, login.profile) = (next_check_in(&profile), profile))
+        self.update(|login| (login.refresh_at, login.profile) = (next_refresh(&profile), profile))
             .await
     }
 
@@ -273,6 +271,7 @@ impl SavedLogin {
 
     /// Revokes the agent keys and ends the login.
     async fn revoke(&self) -> Result<(), Status> {
+        let mut result = Ok(());
         for key_id in self
             .agent_key
             .iter()
@@ -285,13 +284,13 @@ impl SavedLogin {
                 reason: "signed out".to_owned(),
             };
             match self.call(request).await {
-                Err(status) if status.code() != Code::NotFound => return Err(status),
+                Err(status) if status.code() != Code::NotFound => result = Err(status),
                 _ => {}
             }
         }
         self.call(admin::CredentialsSignOutRequest::default())
             .await
-            .map(drop)
+            .and(result)
     }
 
     /// Sends a request with the login token.
@@ -323,7 +322,7 @@ impl TokenSource for SavedLogin {
     fn token<'a>(&'a self, _rejected: Option<&'a str>) -> BoxFuture<'a, Result<String, Status>> {
         Box::pin(async move {
             let login = Self::load(&self.url)?;
-            login.check_in_if_due().await;
+            login.refresh_if_due().await;
             Ok(login.token)
         })
     }
@@ -356,15 +355,15 @@ impl TokenSource for AgentKeySource {
         Box::pin(async move {
             if rejected.is_some() {
                 // If this does not restore the key, the node's next error says why.
-                let _checked_in = SavedLogin::load(&self.0.url)?.check_in().await;
+                let _refreshed = SavedLogin::load(&self.0.url)?.refresh().await;
             }
             Ok(self.0.agent_key().await?)
         })
     }
 }
 
-/// A node refreshes a login only when that is due, so checking in twice as often keeps it current.
-fn next_check_in(profile: &Profile) -> SystemTime {
+/// A node refreshes a login only when that is due, so asking twice as often keeps it current.
+fn next_refresh(profile: &Profile) -> SystemTime {
     SystemTime::now() + Duration::from_secs(profile.refresh_seconds.into()) / 2
 }
 

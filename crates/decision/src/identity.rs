@@ -23,7 +23,7 @@ pub fn parse_user(name: &str) -> Option<(Option<&str>, &str)> {
     .then_some((organization, role))
 }
 
-/// Separates the issuer's user name from the service's name in the identity of a service key, such
+/// Separates the creator's user name from the service's name in the identity of a service key, such
 /// as `cluster/operator/ada:billing`. No user name can contain this character.
 pub const SERVICE_SEPARATOR: char = ':';
 
@@ -33,7 +33,7 @@ pub fn is_service_key(identity: &str) -> bool {
 }
 
 /// Returns the user name in an identity, without the role. For a service key, this is the user name
-/// of its issuer.
+/// of its creator.
 pub fn user_name(identity: &str) -> &str {
     let name = identity.rsplit('/').next().unwrap_or(identity);
     name.split_once(SERVICE_SEPARATOR).map_or(name, |(user, _)| user)

@@ -225,13 +225,13 @@ mod tests {
                 "AUTHENTICATION_FAILED",
                 Grpc::PermissionDenied,
             ),
-            (Code::RateLimited, "RATE_LIMITED", Grpc::ResourceExhausted),
-            (Code::BudgetHeld, "BUDGET_HELD", Grpc::ResourceExhausted),
             (
                 Code::ConfirmationRequired,
                 "CONFIRMATION_REQUIRED",
                 Grpc::PermissionDenied,
             ),
+            (Code::RateLimited, "RATE_LIMITED", Grpc::ResourceExhausted),
+            (Code::BudgetHeld, "BUDGET_HELD", Grpc::ResourceExhausted),
             (
                 Code::MessageTooLarge,
                 "MESSAGE_TOO_LARGE",

@@ -8,11 +8,9 @@
 //! - `revocation` rejects expired and revoked credentials, even on connections that are already
 //!   open.
 //! - [`rbac`] implements role-based access control and tenant isolation.
-//! - `confirmation` limits what a saved login can do without its user's browser.
 //! - `failure_audit` records authorization failures in the audit log.
 
 pub(crate) mod admission;
-pub(crate) mod confirmation;
 pub(crate) mod failure_audit;
 pub mod rbac;
 pub(crate) mod revocation;

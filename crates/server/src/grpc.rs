@@ -4,6 +4,7 @@
 //! (authentication and authorization) before it reaches its handler in `service`. Streaming
 //! handlers use `subscription` to receive state machine events.
 
+pub(crate) mod confirmation;
 mod dispatch;
 pub(crate) mod middleware;
 pub(crate) mod service;

@@ -1123,8 +1123,6 @@ haltgate_decision::stored! {
         1 id: CredentialId,
         /// The SHA-256 digest of its secret.
         2 secret: Digest,
-        /// The revocation keys of the user's certificate, besides its identity.
-        3 revocation_keys: Vec<String>,
         /// The time at which the user's certificate expires.
         4 until: Option<Timestamp>,
     }

@@ -103,7 +103,7 @@ def test_page_shows_the_address_that_asked(
     page = browser.open(login["url"], {"code": login["code"]}).body
     addresses = set(re.findall(r"\b(?:127|192)(?:\.\d+){3}", page.split("Continue with")[0]))
     assert addresses == {shown, browser.address}
-    assert "another address" in page
+    assert "different IP address" in page
 
 
 def test_reading_stopping_and_personal_keys_need_no_confirmation(cluster: IssuerCluster) -> None:
@@ -151,6 +151,21 @@ def test_confirmation_covers_only_its_request(cluster: IssuerCluster, path: str)
     assert sum(ada.name in key["identity"] for key in ada.list_keys()) == (
         path == "credentials/issue"
     )
+
+
+def test_removing_a_way_to_halt_needs_a_confirmation(cluster: IssuerCluster) -> None:
+    cluster.issuer.add_user("pat", groups=["platform"])
+    token = cluster.sign_in("pat")["token"]
+    pager = cluster.cli("access", "api-key", "issue", "cluster/operator/pager", "--halts-only")
+    agent = cluster.cli("access", "api-key", "issue", "org/acme/agent/leaked")
+    for path, body, status in [
+        ("credentials/revoke", {"key_id": pager["id"]}, 403),
+        ("issuers/delete", {"name": "company"}, 403),
+        ("credentials/revoke", {"key_id": agent["id"]}, 200),
+    ]:
+        response = cluster.request(f"/v1/admin/{path}", body, token)
+        assert response.status == status, response.body
+        assert status == 200 or response.body["code"] == "CONFIRMATION_REQUIRED"
 
 
 def test_another_account_cannot_confirm(cluster: IssuerCluster) -> None:

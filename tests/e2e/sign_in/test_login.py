@@ -66,7 +66,7 @@ class Developer:
 
     def make_check_in_due(self) -> None:
         past = {"secs_since_epoch": 1, "nanos_since_epoch": 0}
-        self.file.write_text(json.dumps(self.saved() | {"check_in_at": past}))
+        self.file.write_text(json.dumps(self.saved() | {"refresh_at": past}))
 
     def login_status(self) -> int:
         return self.cluster.request("/v1/admin/account/get", {}, self.saved()["token"]).status

@@ -101,7 +101,13 @@ impl LoginApi {
         output::report(&format!(
             "To confirm this, open this page on any device and check that it shows the code {code}:\n  {url}"
         ));
-        self.wait(token, &pending).await
+        if !output::is_interactive() {
+            output::hint("unattended programs need a service key or a certificate instead of a login");
+        }
+        self.wait(token, &pending).await.map_err(|error| match error {
+            LoginError::Refused(reason) => LoginError::NotConfirmed(reason),
+            other => other,
+        })
     }
 
     /// Returns the current profile. The node first refreshes the login if that is due.

@@ -24,6 +24,9 @@ pub enum LoginError {
     /// The issuer or the cluster refused the sign-in.
     #[error("the sign-in failed: {0}")]
     Refused(String),
+    /// The user did not confirm a request, for this reason.
+    #[error("the request was not confirmed: {0}")]
+    NotConfirmed(String),
     /// The issuer or the cluster cannot sign users in at the moment.
     #[error("sign-in is unavailable: {0}")]
     Unavailable(String),
@@ -53,7 +56,9 @@ impl Diagnostic for LoginError {
             Self::InvalidUrl(_) | Self::Options(_) | Self::NoStateDir | Self::File(_) | Self::Open(_) => {
                 ExitStatus::Usage
             }
-            Self::NotSignedIn(_) | Self::Damaged(_) | Self::Refused(_) => ExitStatus::Failure,
+            Self::NotSignedIn(_) | Self::Damaged(_) | Self::Refused(_) | Self::NotConfirmed(_) => {
+                ExitStatus::Failure
+            }
             Self::Unavailable(_) | Self::Unreachable(..) | Self::Blocked(_) => ExitStatus::Unavailable,
             Self::Request(error) => error.exit_status(),
         }

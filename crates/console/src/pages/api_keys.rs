@@ -175,7 +175,10 @@ fn issue_form(ctx: &PageContext) -> Markup {
             }
         }
         @if ctx.can_call(Rpc::AccountGet) {
-            p.quiet { "A key without an identity is a personal key. Its calls have your name and use your budgets." }
+            p.quiet {
+                @if is_operator { "Leave the identity empty for a personal key. " }
+                "The calls of a personal key have your name and use your budgets."
+            }
         }
         button.primary { "Issue this key" }
     };

@@ -6,7 +6,7 @@ use haltgate_protocol::RpcError;
 use maud::html;
 
 use crate::pages::sign_in::{issuer_buttons, standalone_page};
-use crate::view::widgets::{PropertyList, Tone, banner, code_block};
+use crate::view::widgets::{PropertyList, Tone, banner, code_block, labeled};
 
 /// The path at which a user types the code of `haltgate login`.
 pub const CODE_PATH: &str = "/console/login";
@@ -23,7 +23,7 @@ pub struct RequestPage<'a> {
     /// The IP address of the browser.
     pub browser_address: &'a str,
     /// The RPC and the details of the action to confirm, or `None` for a new login.
-    pub action: Option<(&'a str, &'a str)>,
+    pub action: Option<(&'a str, &'a [(String, String)])>,
     /// The name and the host of each issuer that the user can continue with.
     pub issuers: &'a [(&'a str, &'a str)],
     /// The value with which the links to the issuers show that they come from this page.
@@ -36,10 +36,9 @@ pub fn code_page(failure: Option<&RpcError>) -> Response {
         h1 { "Sign in to the CLI" }
         @if let Some(failure) = failure { (banner(Tone::Bad, &failure.message)) }
         form method="post" action=(CODE_PATH) {
-            label {
-                "Code from your terminal"
-                input name="code" placeholder="XXXX-XXXX" required autofocus autocomplete="off" autocapitalize="characters";
-            }
+            (labeled("Code from your terminal", html! {
+                input type="text" name="code" placeholder="XXXX-XXXX" required autofocus autocomplete="off" autocapitalize="characters";
+            }))
             p { button.primary { "Continue" } }
         }
         p.quiet { "Never type a code that someone else gave you. That would sign them in with your name." }
@@ -51,30 +50,37 @@ pub fn code_page(failure: Option<&RpcError>) -> Response {
 pub fn request_page(page: &RequestPage<'_>) -> Response {
     let title = page
         .action
-        .map_or("Sign in on this machine?", |(method, _)| match method {
+        .map_or("Allow this login?", |(method, _)| match method {
             "Approvals/Decide" => "Answer this approval request?",
             "Halts/Release" => "Release this halt?",
             "Credentials/Issue" => "Issue this API key?",
+            "Credentials/Revoke" => "Revoke this service key?",
+            "Detectors/Require" => "Change this detector's requirement?",
+            "Issuers/Delete" => "Delete this issuer?",
             "Identities/Reinstate" => "Reinstate this identity?",
             "Issuers/Set" => "Trust this issuer?",
             _ => "Allow changes from the CLI?",
         });
-    let properties = PropertyList::default()
-        .optional("Request", page.action.map(|(method, _)| method))
-        .row("From the address", page.address)
+    let mut properties = PropertyList::default().optional("Request", page.action.map(|(method, _)| method));
+    for (name, text) in page.action.iter().flat_map(|(_, details)| *details) {
+        let (initial, rest) = name.split_at_checked(1).unwrap_or_default();
+        let value = html! { @if text.contains('\n') { (code_block(text)) } @else { (text) } };
+        properties = properties.row(&format!("{}{rest}", initial.to_uppercase()), value);
+    }
+    let properties = properties
+        .row("From the IP address", page.address)
         .row("Code", page.code);
     let content = html! {
         h1 { (title) }
         (properties)
         @if page.address != page.browser_address {
-            (banner(Tone::Warning, html! { "The request comes from another address than this browser, which has " (page.browser_address) "." }))
+            (banner(Tone::Warning, html! { "This request came from a different IP address than your browser (" (page.browser_address) ")." }))
         }
-        @if let Some((_, details)) = page.action {
-            @if !details.is_empty() { (code_block(details)) }
-            p { "For the next 15 minutes, that login can also change budgets, guards and other settings with your roles." }
+        @if page.action.is_some() {
+            p { "For the next 15 minutes, this login can also change budgets, guards and other settings, and resume runs." }
         } @else {
             p {
-                "That machine can then run agents in your name, and use your roles to read data and stop agents. "
+                "The machine at that address can then run agents in your name, and use your roles to read data and stop agents. "
                 "Other changes need your confirmation in a browser."
             }
         }

@@ -85,7 +85,7 @@ fn credentials_within_strings_are_redacted() {
         "-H 'Authorization: Basic <abc>' -H 'Cookie: <a=1; b=2>' -v",
         "Basic <dXNlcjpwYXNzd29yZA==> or bearer <7hQ27hQ2.a>",
         r"é\n<KEY> and a%20<KEY>",
-        "use <hg_svc_4kTq9ZbW2mXc7RfJ1nVd8L_p3Gy6HsA0eUo5KiB9wNx2CzM7rQt4DvF1jYl8SgE6aP> now",
+        "use <hg_login_4kTq9ZbW2mXc7RfJ1nVd8L_p3Gy6HsA0eUo5KiB9wNx2CzM7rQt4DvF1jYl8SgE6aP> now",
         "https://x-access-token:<a>@host/path",
         "basic usage of a bearer token, token::Kind, TOKEN=$(cat file), password=",
     ] {

@@ -20,7 +20,7 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 
 use crate::auth::admission::RequestContext;
-use crate::auth::confirmation;
+use crate::grpc::confirmation;
 use crate::grpc::service::{self, ResponseStream};
 use crate::grpc::timeout::request_timeout;
 use crate::state::ServerState;

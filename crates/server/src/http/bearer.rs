@@ -39,7 +39,7 @@ impl HttpState {
         if is_jwt(text) {
             let token = self.workload_token(connection, text).await?;
             let presented = PresentedCredential::Jwt(Arc::clone(&token));
-            return self.bearer(connection, token.identity.clone(), &token.holder, presented);
+            return self.agent_caller(connection, token.identity.clone(), &token.holder, presented);
         }
         let malformed = || self.reject("malformed API key: expected 69 characters starting with \"hg_\"");
         let key = ApiKey::parse(text).ok_or_else(malformed)?;
@@ -48,7 +48,7 @@ impl HttpState {
         }
         let presented = PresentedCredential::Login(key.id.clone());
         let member = Box::pin(self.saved_login(connection, key)).await?.holder.name;
-        self.without_certificate(connection, self.signed_in_user(connection, member, presented)?)
+        self.refuse_if_certificate(connection, self.signed_in_user(connection, member, presented)?)
     }
 
     async fn key_holder(&self, connection: &Caller, key: ApiKey) -> Result<Arc<Caller>, RpcError> {
@@ -79,13 +79,13 @@ impl HttpState {
                     PresentedCredential::ServiceKey(key.id, Box::new(credential)),
                 )
             };
-            return self.without_certificate(connection, caller);
+            return self.refuse_if_certificate(connection, caller);
         }
         let presented = match holder.delegated_session() {
             Some(_) => PresentedCredential::Delegation(key.id, Box::new(credential)),
             None => PresentedCredential::ApiKey(key.id, holder.attribution.clone()),
         };
-        self.bearer(connection, identity, &holder, presented)
+        self.agent_caller(connection, identity, &holder, presented)
     }
 
     /// Returns the caller that has all current identities of the user with this member identity.
@@ -101,7 +101,7 @@ impl HttpState {
             .map_err(|reason| self.reject(reason))
     }
 
-    fn without_certificate(&self, connection: &Caller, user: Caller) -> Result<Arc<Caller>, RpcError> {
+    fn refuse_if_certificate(&self, connection: &Caller, user: Caller) -> Result<Arc<Caller>, RpcError> {
         match connection.identity {
             Ok(_) => {
                 Err(self.reject("a login or a service key cannot be combined with a client certificate"))
@@ -116,7 +116,7 @@ impl HttpState {
     }
 
     /// Returns the caller for an agent's valid API key or JWT, if it may be used on this connection.
-    fn bearer(
+    fn agent_caller(
         &self,
         connection: &Caller,
         identity: Identity,
@@ -156,9 +156,9 @@ impl HttpState {
     }
 }
 
-/// Returns the key for a service key's rate limits and quotas. The keys of one issuer in one
+/// Returns the key for a service key's rate limits and quotas. The keys of one creator in one
 /// organization share it, so more keys do not raise the limits. Keys that only engage halts have a
-/// second one, so a busy service can delay neither them nor its issuer.
+/// second one, so a busy service can delay neither them nor its creator.
 fn service_quota_key(key: &Credential) -> QuotaKey {
     let organization = key.holder.organization.as_ref().map(|id| id.as_str());
     let class = if key.halts_only { "halts" } else { "services" };

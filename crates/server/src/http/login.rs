@@ -1,4 +1,4 @@
-//! The routes with which the CLI signs in and asks for [confirmations](crate::auth::confirmation).
+//! The routes with which the CLI signs in and asks for [confirmations](crate::grpc::confirmation).
 //!
 //! Both work alike, and on a machine without a browser:
 //!
@@ -30,8 +30,8 @@ use haltgate_state_machine::row::login::{LOGIN_REQUEST_TTL, LoginAnswer, LoginRe
 use haltgate_state_machine::row::{Credential, Read as _, User};
 use serde_json::{Value, json};
 
-use crate::auth::confirmation;
 use crate::auth::revocation::CredentialError;
+use crate::grpc::confirmation;
 use crate::http::oidc::{self, param, read_body};
 use crate::http::sign_in::TargetLogin;
 use crate::http::state::{HttpState, connection};
@@ -79,14 +79,19 @@ async fn start(http: &HttpState, request: Parts, body: Body) -> Result<Value, Rp
     let (token, action, url) = if let Some(route) = param(&request, "rpc") {
         let rpc = Rpc::from_route(&route).ok_or_else(|| ValidationError::new("rpc", "is unknown"))?;
         let (token, caller) = (presented_token(http, &request)?, http.caller(&request).await?);
-        http.state.admission.authorize(&caller, rpc, Duration::ZERO)?;
+        let ctx = http.state.admission.authorize(&caller, rpc, Duration::ZERO)?;
         limits.check_login_request(&caller.quota_key)?;
-        let issuer = user_of(http, &token)?.issuer.name;
+        let user = user_of(http, &token)?;
         let body = http
             .limit_body(Request::from_parts(request, body), caller)
             .into_body();
-        let action = confirmation::describe(issuer, rpc, &read_body(body, REQUEST_BYTES_MAX).await?)?;
-        if action.details.len() > DETAILS_BYTES_MAX {
+        let action = confirmation::describe(
+            &http.state.cluster,
+            &ctx,
+            user,
+            &read_body(body, REQUEST_BYTES_MAX).await?,
+        )?;
+        if haltgate_state_machine::row::bytes(&action).len() > DETAILS_BYTES_MAX {
             return Err(RpcError::new(
                 Code::MessageTooLarge,
                 "the request is too large to confirm",
@@ -98,8 +103,7 @@ async fn start(http: &HttpState, request: Parts, body: Body) -> Result<Value, Rp
             format!("{console}{}?code={code}", haltgate_console::CONFIRM_PATH),
         )
     } else {
-        limits.check_login_request(&QuotaKey::for_address(address))?;
-        limits.check_anonymous_write()?;
+        limits.check_new_login(&QuotaKey::for_address(address))?;
         if http.issuers.login_issuers()?.is_empty() {
             http.login_issuer(connection(&request.extensions)?, None).await?;
         }
@@ -163,7 +167,15 @@ async fn poll(http: &HttpState, request: &Parts) -> Result<Value, RpcError> {
             refresh_token: refresh_token.and_then(|text| refresh::encrypt(&issuer, &token, text)),
             request: Some(code),
         };
-        http.sign_in(&issuer, grant, &tokens, login).await?;
+        // The issuer accepts its code only once, so the client must not poll again after any error.
+        let signed_in = http.sign_in(&issuer, grant, &tokens, login).await;
+        signed_in.map_err(|error| match error.code.lowers_availability() {
+            true => RpcError::new(
+                Code::FailedPrecondition,
+                format!("{}; run this command again", error.message),
+            ),
+            false => error,
+        })?;
     }
     // This is also the response if that of a completed request was lost.
     http.state.admission.authenticate(&*http.caller(request).await?)?;

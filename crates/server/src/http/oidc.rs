@@ -83,7 +83,7 @@ async fn serve(State(flow): State<Arc<CodeFlow>>, request: Request) -> Response 
     let path = parts.uri.path().to_owned();
     let is_for_cli = path == CONFIRM_PATH
         || param(&parts, "request").is_some()
-        || (path != OIDC_PATH && Attempt::of(&parts).is_some_and(|attempt| attempt.code.is_some()));
+        || (path != OIDC_PATH && Attempt::from_cookie(&parts).is_some_and(|attempt| attempt.code.is_some()));
     let result = http.render_page(Box::pin(async move { flow.handle(&parts, body).await }));
     let result = result.await.and_then(|response| response);
     result.unwrap_or_else(|failure| {
@@ -92,7 +92,10 @@ async fn serve(State(flow): State<Arc<CodeFlow>>, request: Request) -> Response 
             _ if is_for_cli => haltgate_console::return_to_terminal(Some(&failure)),
             _ => sign_in_page(&http, &failure),
         };
-        haltgate_console::set_login_cookie(&mut response, None);
+        // After any other error, the cookie may belong to a sign-in in another tab.
+        if path.starts_with(CALLBACK) {
+            haltgate_console::set_login_cookie(&mut response, None);
+        }
         response
     })
 }
@@ -113,7 +116,7 @@ impl Attempt {
         }
     }
 
-    fn of(request: &Parts) -> Option<Self> {
+    fn from_cookie(request: &Parts) -> Option<Self> {
         let mut parts = haltgate_console::login_cookie(&request.headers)?.split('.');
         Some(Self {
             secret: ConsoleToken::parse(parts.next()?)?,
@@ -187,7 +190,7 @@ impl CodeFlow {
             .split_at_checked(4)
             .map(|(start, end)| format!("{start}-{end}"))
             .unwrap_or_default();
-        let stored = self.open_request(request, &code).await?;
+        let stored = self.unanswered_request(request, &code).await?;
         if stored.action.is_none() != is_typed {
             return Err(self.unknown_code());
         }
@@ -206,7 +209,7 @@ impl CodeFlow {
             action: stored
                 .action
                 .as_ref()
-                .map(|action| (action.method.as_str(), action.details.as_str())),
+                .map(|action| (action.method.as_str(), action.details.as_slice())),
             issuers: &names_and_hosts(&issuers),
             proof: &attempt.proof("request"),
         });
@@ -216,7 +219,7 @@ impl CodeFlow {
 
     /// Returns a request that has no answer yet. A client can also guess codes in its cookie, so
     /// every lookup is rate-limited.
-    async fn open_request(&self, request: &Parts, code: &String) -> Result<LoginRequest, RpcError> {
+    async fn unanswered_request(&self, request: &Parts, code: &String) -> Result<LoginRequest, RpcError> {
         let http = &self.http;
         http.state
             .limits
@@ -242,13 +245,13 @@ impl CodeFlow {
         let attempt = match param(request, "request") {
             None => Attempt::new(None),
             // The proof shows that the user has followed the link on the request's page.
-            Some(proof) => Attempt::of(request).filter(|attempt| attempt.proof("request") == proof).ok_or_else(|| {
+            Some(proof) => Attempt::from_cookie(request).filter(|attempt| attempt.proof("request") == proof).ok_or_else(|| {
                 self.http.unauthenticated("this page has expired or another sign-in has started; open the link in your terminal again")
             })?,
         };
         let (challenge, wants_refresh_token) = match &attempt.code {
             Some(code) => self
-                .open_request(request, code)
+                .unanswered_request(request, code)
                 .await
                 .map(|stored| (stored.challenge, stored.action.is_none()))?,
             None => (attempt.secret.digest(), false),
@@ -270,8 +273,8 @@ impl CodeFlow {
     async fn finish(&self, issuer: &TrustedIssuer, request: &Parts) -> Result<Response, RpcError> {
         // Prevent login CSRF, in which an attacker signs the victim's browser in with the
         // attacker's code.
-        let Some(attempt) =
-            Attempt::of(request).filter(|attempt| param(request, "state") == Some(attempt.state(issuer)))
+        let Some(attempt) = Attempt::from_cookie(request)
+            .filter(|attempt| param(request, "state") == Some(attempt.state(issuer)))
         else {
             let reason = "this login was not started in this browser or has expired; sign in again";
             return Err(self.unsolicited(issuer, reason));
@@ -289,7 +292,7 @@ impl CodeFlow {
                 format!("the issuer returned no authorization code: {reason}")
             });
         let mut response = if let Some(user_code) = attempt.code {
-            self.open_request(request, &user_code).await?;
+            self.unanswered_request(request, &user_code).await?;
             let answer = code.clone().map_or_else(LoginAnswer::Refused, |code| {
                 LoginAnswer::Code(issuer.id.name.clone(), code)
             });

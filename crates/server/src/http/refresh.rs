@@ -24,9 +24,9 @@ use crate::issuers::trusted_issuer::{Grant, TrustedIssuer};
 
 /// How long a request waits for a refresh if its login is valid. A slow issuer must not hold up the
 /// kill switch.
-const OPTIONAL_WAIT: DurationNs = DurationNs::from_secs(2);
+const WAIT_IF_VALID: DurationNs = DurationNs::from_secs(2);
 /// How long a request waits if its login is not valid without the refresh.
-const REQUIRED_WAIT: DurationNs = DurationNs::from_secs(8);
+const WAIT_IF_EXPIRED: DurationNs = DurationNs::from_secs(8);
 /// The time after which an attempt that has not ended counts as lost, for example in a crash.
 const ATTEMPT_TIMEOUT: DurationNs = DurationNs::from_secs(60);
 /// The delay after a failed attempt.
@@ -63,57 +63,63 @@ impl HttpState {
         let (is_valid, now) = (valid()?.is_some(), self.state.cluster.now());
         let is_due =
             |refresh: &Refresh| !is_valid || now >= refresh.refreshed_at.plus(issuer.refresh_interval());
-        if let Some(seen) = saved.refresh.filter(is_due) {
-            let delay = if seen.is_running {
+        if let Some(previous) = saved.refresh.filter(is_due) {
+            let delay = if previous.claim.is_some() {
                 ATTEMPT_TIMEOUT
             } else {
                 RETRY_DELAY
             };
-            let mut started_at = if seen.is_running {
-                seen.attempted_at
+            let mut started_at = if previous.claim.is_some() {
+                previous.attempted_at
             } else {
                 Timestamp::ZERO
             };
-            if now >= seen.attempted_at.plus(delay)
+            if now >= previous.attempted_at.plus(delay)
                 && let Some(http) = self.this.upgrade()
             {
                 // The task must store the new refresh token even if the client disconnects.
-                let seen = seen.clone();
+                let previous = previous.clone();
                 self.user_runtime
-                    .spawn(async move { Box::pin(http.refresh(&issuer, &token, seen)).await });
+                    .spawn(async move { Box::pin(http.refresh(&issuer, &token, previous)).await });
                 started_at = now;
             }
-            let deadline = started_at.plus(if is_valid { OPTIONAL_WAIT } else { REQUIRED_WAIT });
+            let deadline = started_at.plus(if is_valid { WAIT_IF_VALID } else { WAIT_IF_EXPIRED });
             while self.state.cluster.now() < deadline
-                && stored().is_some_and(|refresh| refresh.is_running || refresh == seen)
+                && stored().is_some_and(|refresh| refresh.claim.is_some() || refresh == previous)
             {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
         valid()?.ok_or_else(|| match stored() {
             Some(_) => {
-                RpcError::unavailable("your login needs a refresh, but the identity provider is unavailable")
+                RpcError::unavailable("your login could not be refreshed; try again, or run `haltgate login`")
             }
             None => ended(),
         })
     }
 
     /// Claims a refresh token, presents it to the issuer and records the result.
-    async fn refresh(&self, issuer: &TrustedIssuer, login: &ApiKey, seen: Refresh) -> Result<(), RpcError> {
+    async fn refresh(
+        &self,
+        issuer: &TrustedIssuer,
+        login: &ApiKey,
+        previous: Refresh,
+    ) -> Result<(), RpcError> {
         let swap = |old: &Refresh, new| {
-            let update = UpdateLogin::SwapRefresh(login.id.clone(), old.clone(), new);
-            self.commit(Command::UpdateLogin(update), Priority::RetryIfFull)
+            self.replace_refresh(UpdateLogin::ReplaceRefresh(login.id.clone(), old.clone(), new))
         };
+        let mut random = [0; 8];
+        SystemEntropy.fill(&mut random);
         let claimed = Refresh {
             attempted_at: self.state.cluster.now(),
-            is_running: true,
-            ..seen.clone()
+            claim: Some(u64::from_le_bytes(random)),
+            ..previous.clone()
         };
-        swap(&seen, Some(claimed.clone())).await?;
-        let Some(token) = decrypt(issuer, login, &seen.encrypted_token) else {
+        swap(&previous, Some(claimed.clone())).await?;
+        let Some(token) = decrypt(issuer, login, &previous.encrypted_token) else {
             return swap(&claimed, None).await;
         };
-        let (grant, mut encrypted_token) = (Grant::Refresh(&token), seen.encrypted_token);
+        let (grant, mut encrypted_token) = (Grant::Refresh(&token), previous.encrypted_token);
         let (is_final, reason) = match issuer.exchange(grant).await {
             Err(error) => (error.is_invalid_grant(), error.to_string()),
             Ok(tokens) => {
@@ -142,10 +148,27 @@ impl HttpState {
         let failed = Refresh {
             encrypted_token,
             attempted_at: self.state.cluster.now(),
-            is_running: false,
+            claim: None,
             ..claimed.clone()
         };
         swap(&claimed, (!is_final).then_some(failed)).await
+    }
+
+    /// Commits an update, and retries it during an election, because it may have the only copy of a
+    /// new refresh token.
+    async fn replace_refresh(&self, update: UpdateLogin) -> Result<(), RpcError> {
+        let deadline = self.state.cluster.now().plus(ATTEMPT_TIMEOUT);
+        loop {
+            match self
+                .commit(Command::UpdateLogin(update.clone()), Priority::RetryIfFull)
+                .await
+            {
+                Err(error) if error.code.lowers_availability() && self.state.cluster.now() < deadline => {
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                }
+                result => return result,
+            }
+        }
     }
 }
 
@@ -169,7 +192,7 @@ fn decrypt(issuer: &TrustedIssuer, login: &ApiKey, encrypted: &[u8]) -> Option<S
     String::from_utf8(opened.ok()?.to_vec()).ok()
 }
 
-/// INVARIANT: the key depends on the issuer's URL and client, so a token goes only to its maker.
+/// INVARIANT: the key depends on the issuer's URL and client, so no other one receives the token.
 fn key(issuer: &TrustedIssuer, login: &ApiKey) -> Option<LessSafeKey> {
     let secret = login.derive(&format!(
         "refresh token {:?} {:?}",

@@ -55,7 +55,7 @@ pub enum PresentedCredential {
     /// of the agent that delegated, so only its principal shows which sessions it may use.
     Delegation(CredentialId, Box<Credential>),
     /// A service key and its stored form. The caller's `identity` has the key's role and
-    /// organization, and the user name of its issuer.
+    /// organization, and the user name of its creator.
     ServiceKey(CredentialId, Box<Credential>),
     /// A saved login, which is checked like an API key.
     Login(CredentialId),

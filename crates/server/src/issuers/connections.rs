@@ -61,13 +61,13 @@ pub enum FetchError {
 }
 
 impl FetchError {
-    /// Returns whether the issuer has refused a grant for good. Glewlwyd does not name the error.
+    /// Returns whether the issuer has refused a grant for good. Glewlwyd sends no body.
     pub fn is_invalid_grant(&self) -> bool {
         matches!(self, Self::Rejected { status, error, .. } if error.starts_with("invalid_grant") || (*status == 400 && error.is_empty()))
     }
 }
 
-#[derive(Deserialize, Default)]
+#[derive(Deserialize)]
 struct ErrorResponse {
     error: String,
     error_description: Option<String>,
@@ -164,7 +164,15 @@ impl Connections {
             let ErrorResponse {
                 error,
                 error_description,
-            } = serde_json::from_slice(response.body()).unwrap_or_default();
+            } = serde_json::from_slice(response.body()).unwrap_or_else(|_| ErrorResponse {
+                error: if response.body().is_empty() {
+                    ""
+                } else {
+                    "without an OAuth error"
+                }
+                .to_owned(),
+                error_description: None,
+            });
             let error = Vec::from_iter([error].into_iter().chain(error_description)).join(": ");
             let (status, error) = (response.status().as_u16(), sanitize(&error));
             return Err(FetchError::Rejected { host, status, error });

@@ -150,7 +150,7 @@ impl<K: Hash + Eq> RateLimiter<K> {
 
     /// Takes `tokens` tokens unless the key is more than `burst` ahead of the rate, in which case it
     /// returns the time to wait.
-    pub fn take_ahead(&self, key: K, tokens: usize, burst: Duration) -> Result<(), Duration>
+    pub fn take_with_burst(&self, key: K, tokens: usize, burst: Duration) -> Result<(), Duration>
     where
         K: Clone,
     {

@@ -43,10 +43,12 @@ const ISSUER_BURST: Duration = Duration::from_secs(10);
 const SECONDS_PER_USER_SIGN_IN: usize = 10;
 const USER_BURST: Duration = Duration::from_secs(1_200);
 
-/// The login requests and the codes per second that one address may send, and how far it may run
+/// The codes or confirmations per second that one address or user may send, and how far it may run
 /// ahead. A company's users can share an address. A code has 34 bits and is valid for ten minutes.
 const LOGIN_REQUESTS_PER_SECOND: u32 = 8;
 const LOGIN_REQUEST_BURST: Duration = Duration::from_secs(60);
+/// How far an address may run ahead of one new login per second.
+const NEW_LOGIN_BURST: Duration = Duration::from_secs(240);
 
 /// The rate limiters and the load shedder of a node.
 pub struct RateLimits {
@@ -57,8 +59,9 @@ pub struct RateLimits {
     unknown_credentials: RateLimiter<Arc<str>>,
     sign_ins: RateLimiter<Arc<str>>,
     login_requests: RateLimiter<Arc<str>>,
-    /// The writes for the sign-ins of each issuer and role, and for the requests of anonymous clients.
-    issuer_writes: RateLimiter<Option<(Keyword, bool)>>,
+    new_logins: RateLimiter<Arc<str>>,
+    anonymous_writes: RateLimiter<()>,
+    issuer_writes: RateLimiter<(Keyword, bool)>,
     user_writes: RateLimiter<(Keyword, String)>,
     parsed_params: Arc<QuotaPool>,
     metrics: Arc<Metrics>,
@@ -74,6 +77,8 @@ impl RateLimits {
             unknown_credentials: RateLimiter::new(UNKNOWN_CREDENTIALS_PER_SECOND),
             sign_ins: RateLimiter::new(SIGN_INS_PER_SECOND),
             login_requests: RateLimiter::new(LOGIN_REQUESTS_PER_SECOND),
+            new_logins: RateLimiter::new(1),
+            anonymous_writes: RateLimiter::new(SIGN_INS_PER_SECOND),
             issuer_writes: RateLimiter::new(SIGN_INS_PER_SECOND),
             user_writes: RateLimiter::new(1),
             parsed_params: pools.create("argument_memory", PARSED_PARAMS_BYTES_MAX),
@@ -131,29 +136,30 @@ impl RateLimits {
         subject: &str,
         can_halt: bool,
     ) -> Result<(), RpcError> {
-        let (user, issuer) = (
-            (issuer.clone(), subject.to_owned()),
-            Some((issuer.clone(), can_halt)),
-        );
+        let (user, issuer) = ((issuer.clone(), subject.to_owned()), (issuer.clone(), can_halt));
         let taken = self
             .user_writes
-            .take_ahead(user, SECONDS_PER_USER_SIGN_IN, USER_BURST);
+            .take_with_burst(user, SECONDS_PER_USER_SIGN_IN, USER_BURST);
         taken.map_err(|wait| self.refuse("logins", "the sign-ins of this user", wait))?;
-        let taken = self.issuer_writes.take_ahead(issuer, 1, ISSUER_BURST);
+        let taken = self.issuer_writes.take_with_burst(issuer, 1, ISSUER_BURST);
         taken.map_err(|wait| self.refuse("logins", "the sign-ins with this issuer", wait))
     }
 
-    /// Charges a login request or a submitted code to its sender, which is an address or a user.
+    /// Charges a code or a request for a confirmation to its sender, which is an address or a user.
     pub fn check_login_request(&self, sender: &QuotaKey) -> Result<(), RpcError> {
         let taken = self
             .login_requests
-            .take_ahead(sender.name(), 1, LOGIN_REQUEST_BURST);
+            .take_with_burst(sender.name(), 1, LOGIN_REQUEST_BURST);
         taken.map_err(|wait| self.refuse("logins", "the login requests and codes from this sender", wait))
     }
 
-    /// Charges the log entry of a request that no credential has authenticated.
-    pub fn check_anonymous_write(&self) -> Result<(), RpcError> {
-        let taken = self.issuer_writes.take_ahead(None, 1, LOGIN_REQUEST_BURST);
+    /// Charges the log entry of a new login's request, which no credential has authenticated.
+    pub fn check_new_login(&self, address: &QuotaKey) -> Result<(), RpcError> {
+        let taken = self
+            .new_logins
+            .take_with_burst(address.name(), 1, NEW_LOGIN_BURST);
+        taken.map_err(|wait| self.refuse("logins", "the new logins from this address", wait))?;
+        let taken = self.anonymous_writes.take_with_burst((), 1, LOGIN_REQUEST_BURST);
         taken.map_err(|wait| self.refuse("logins", "the new logins on this node", wait))
     }
 

@@ -357,6 +357,8 @@ async fn service_key_counts_as_its_issuer_and_is_listed_when_she_is_revoked() {
     )
     .await;
     expect(200, &node, &second, "halts/list", json!({})).await;
+    let reinstate = json!({ "identity": ada, "justification": "test" });
+    expect(403, &node, &second, "identities/reinstate", reinstate).await;
     issue(&node, ROOT, "cluster/admin", false).await;
     let listed = expect(200, &node, ROOT, "credentials/list", json!({ "issued_by": ada })).await;
     let ids = Vec::from_iter(

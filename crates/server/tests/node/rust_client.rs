@@ -192,10 +192,11 @@ async fn https_port_serves_no_admin_rpc() {
         }
         let error = HaltsClient::new(channel).list(request).await.unwrap_err();
         assert_eq!(error.code(), Code::PermissionDenied);
-        assert!(
-            error.message().contains("serves only the gRPC service"),
-            "{error}"
+        let reason = certificate.map_or(
+            "requires an organization role",
+            |_| "serves only the gRPC service",
         );
+        assert!(error.message().contains(reason), "{error}");
     }
     node.stop().await;
 }

@@ -72,7 +72,7 @@ haltgate_decision::stored! {
         /// Stores the first answer to the request with this code.
         1 Answer(String, LoginAnswer),
         /// Replaces a login's refresh state if it equals the first one. `None` ends the login.
-        2 SwapRefresh(CredentialId, Refresh, Option<Refresh>),
+        2 ReplaceRefresh(CredentialId, Refresh, Option<Refresh>),
     }
 
     /// Records that a person's verified ID token no longer has the claims that the issuer requires.

@@ -1,7 +1,7 @@
 //! Issues and revokes [API keys](crate::row::credential).
 //!
-//! The identity of a service key contains its role, its issuer's user name and the service's name,
-//! as in `cluster/operator/ada:billing`. Two-person rules therefore count it as its issuer. It belongs
+//! The identity of a service key contains its role, its creator's user name and the service's name,
+//! as in `cluster/operator/ada:billing`. Two-person rules therefore count it as its creator. It belongs
 //! to the organization or the cluster, so that a pager keeps working when that user leaves.
 
 use haltgate_audit::{Detail, Entry, Kind};
@@ -28,7 +28,7 @@ pub(crate) fn issue(ctx: &mut ApplyContext<'_>, command: &IssueCredential) -> Ap
     let key = match &command.holder {
         Some(holder) => Credential {
             issued_by: by.name.clone(),
-            issued_with: by.revocation_keys().collect(),
+            creator_keys: by.revocation_keys().collect(),
             shared_sessions: command.shared_sessions,
             halts_only: command.halts_only,
             ..Credential::new(
@@ -103,7 +103,7 @@ fn permitted_holder(
                 .flatten(),
         );
         holder.name = format!("{prefix}/{}", names.join(&SERVICE_SEPARATOR.to_string()));
-        holder.certificate_keys = Some(vec![revocation::key_revocation_key(&command.id)]);
+        holder.certificate_keys = Some(vec![revocation::revocation_key_of(&command.id)]);
         return Ok(holder);
     }
     if !by.is_operator() {

@@ -46,7 +46,7 @@ pub(crate) fn open_console(ctx: &mut ApplyContext<'_>, command: &OpenConsole) ->
             certificate_keys: None,
             ..by.clone()
         };
-        let revocation_keys = command.revocation_keys.clone();
+        let revocation_keys = by.certificate_keys.clone().unwrap_or_default();
         let link = Credential {
             console: Some(ConsoleSession {
                 revocation_keys,
@@ -123,19 +123,19 @@ pub(crate) fn update(ctx: &mut ApplyContext<'_>, command: &UpdateLogin) -> Apply
             request.answer = Some(answer.clone());
             ctx.save(request);
         }
-        UpdateLogin::SwapRefresh(id, old, new) => {
-            let mut login = ctx.find::<Credential>(id)?.ok_or(Refusal::Busy)?;
+        UpdateLogin::ReplaceRefresh(id, old, new) => {
+            let mut login = ctx.find::<Credential>(id)?.ok_or(ConflictError::RefreshClaimed)?;
             let stored = login
                 .saved_login
                 .as_mut()
                 .and_then(|saved| saved.refresh.as_mut());
             let stored = stored.filter(|stored| **stored == *old || Some(&**stored) == new.as_ref());
-            let stored = stored.ok_or(Refusal::Busy)?;
+            let stored = stored.ok_or(ConflictError::RefreshClaimed)?;
             if let Some(new) = new {
                 stored.clone_from(new);
                 ctx.save(login);
             } else {
-                credential::end_login(ctx, login, "the issuer refused to refresh the login")?;
+                credential::end_login(ctx, login, "the login could not be refreshed")?;
             }
         }
     }

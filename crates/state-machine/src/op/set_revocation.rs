@@ -17,8 +17,8 @@ use crate::row::key::revocation_range;
 use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
-    FirstRequest, Key, PendingAction, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX,
-    Read as _, Record, Requester, Revoked, User,
+    Credential, FirstRequest, Key, PendingAction, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX,
+    REVOKED_PER_ORGANIZATION_MAX, Read as _, Record, Requester, Revoked, User,
 };
 use crate::step::{pending_actions, revocation, user};
 
@@ -133,6 +133,12 @@ fn reinstate(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult
         revoked.owner(),
         format_args!("the revocation of {key}"),
     )?;
+    // A revoked user may have kept the secret of a service key that they created.
+    if let Some(id) = &command.by.credential
+        && ctx.require::<Credential>(id)?.creator_keys.contains(key)
+    {
+        return Err(ctx.permission_denied(&command.by, AccessError::RevokedCaller(key.clone())));
+    }
     // The user's remaining pending actions would otherwise work again.
     if ctx.rows.read(&Key::UnfinishedRevocation(key.clone()))?.is_some() {
         return Err(Refusal::Busy.into());

@@ -311,7 +311,7 @@ fn save_login(
             encrypted_token: token.clone(),
             refreshed_at: now,
             attempted_at: Timestamp::ZERO,
-            is_running: false,
+            claim: None,
         });
     }
     let is_for_console = command.purpose == SignInPurpose::Console;

@@ -45,8 +45,8 @@ haltgate_decision::stored! {
         5 shared_sessions: bool,
         /// Whether this service key can only engage halts.
         6 halts_only: bool,
-        /// The revocation keys of whoever issued a key. Revoking one of them lists the key.
-        7 issued_with: Vec<String>,
+        /// The revocation keys of the caller that created a key. Revoking one of them lists the key.
+        7 creator_keys: Vec<String>,
         /// The description of a key.
         8 label: Option<String>,
         /// The log time of a key's last verdict or registration, to within [`LAST_USE_INTERVAL`].
@@ -70,7 +70,7 @@ haltgate_decision::stored! {
 }
 
 impl Credential {
-    /// Creates a key that its holder has issued.
+    /// Creates a credential that has no optional fields.
     pub(crate) fn new(holder: Principal, secret: Digest, now: Timestamp, expires_at: Timestamp) -> Self {
         Self {
             issued_by: holder.name.clone(),
@@ -85,7 +85,7 @@ impl Credential {
             last_used_at: None,
             user: None,
             saved_login: None,
-            issued_with: Vec::new(),
+            creator_keys: Vec::new(),
         }
     }
 

@@ -48,8 +48,8 @@ haltgate_decision::stored! {
         1 refreshed_at: Timestamp,
         /// The time at which the latest attempt since then started or failed, or zero.
         2 attempted_at: Timestamp,
-        /// Whether that attempt is still running.
-        3 is_running: bool,
+        /// A random number that identifies that attempt while it runs.
+        3 claim: Option<u64>,
     }
 
     /// A request from the CLI that waits for a user's browser. Its ID is the code that both show.
@@ -74,8 +74,8 @@ haltgate_decision::stored! {
         0 issuer: Keyword,
         /// The RPC, such as `Halts/Release`.
         1 method: String,
-        /// The fields of the request that the user sees, as JSON.
-        2 details: String,
+        /// The names and values that the user sees.
+        2 details: Vec<(String, String)>,
         /// The digest of the RPC and the whole request.
         3 digest: Digest,
     }

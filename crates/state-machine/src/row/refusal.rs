@@ -95,7 +95,7 @@ haltgate_decision::stored! {
         2 Guard(GuardScope),
         #[error("approval/{0}")]
         3 Approval(ApprovalId),
-        #[error("API key {0}: an operator can revoke an agent's key, and an admin or its issuer a service key")]
+        #[error("API key {0}: only an operator can revoke an agent's key, and only an admin or its creator can revoke a service key")]
         4 ApiKey(CredentialId),
         #[error("issuing a key for {0}: an agent's key needs an operator of its organization, and a service key needs a user who has all of its permissions")]
         5 ApiKeys(String),
@@ -181,6 +181,8 @@ haltgate_decision::stored! {
         7 CredentialExists(CredentialId),
         #[error("this code has expired or was already used; run the command again")]
         8 LoginCodeUsed,
+        #[error("the login has ended, or another request is refreshing it")]
+        80 RefreshClaimed,
         #[error(
             "cannot add signatures for entries {from} to {to}: the range must start at the first unsigned entry and end within the audit log, which has {head} entries \
              and is signed up to entry {sealed_to}"

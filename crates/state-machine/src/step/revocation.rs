@@ -74,7 +74,7 @@ fn cancel(ctx: &mut ApplyContext<'_>, action: PendingAction) -> Result<(), Fault
 /// Revokes an API key and, for a service key, cancels its pending actions.
 pub(crate) fn revoke_key(ctx: &mut ApplyContext<'_>, key: Record<Credential>) -> Result<(), Fault> {
     if key.is_service_key() {
-        cancel_pending_actions(ctx, &key_revocation_key(&key.id))?;
+        cancel_pending_actions(ctx, &revocation_key_of(&key.id))?;
     }
     credential::revoke(ctx, key)
 }
@@ -92,6 +92,6 @@ pub(crate) fn key_revoked_entry(key: &Record<Credential>, entry: Entry) -> Entry
 }
 
 /// Returns the revocation key of a service key.
-pub(crate) fn key_revocation_key(id: &CredentialId) -> String {
+pub(crate) fn revocation_key_of(id: &CredentialId) -> String {
     format!("key/{id}")
 }

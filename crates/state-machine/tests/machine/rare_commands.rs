@@ -64,7 +64,6 @@ pub fn rare_command(number: u32) -> Command {
             },
             id,
             secret,
-            revocation_keys: Vec::new(),
             until: None,
         }),
         4 => Command::TouchConsoleSession(TouchConsoleSession { id }),

@@ -314,7 +314,7 @@ def test_login_pages_show_who_asks_and_accept_a_code_once(
         expect(page.get_by_role("main")).to_contain_text("this code is wrong")
         check_page(page, "wrong-code")
         user.type_code(code.lower())
-        expect_heading(page, "Sign in on this machine?")
+        expect_heading(page, "Allow this login?")
         expect(page.get_by_role("main")).to_contain_text("127.0.0.1")
         expect(page.get_by_role("main")).not_to_contain_text(NGINX_ADDRESS)
         check_page(page, "request")

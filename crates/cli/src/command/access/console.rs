@@ -27,6 +27,9 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
                 launch_browser(url);
             }
             output.summary(json!({ "url": url }), url);
+            if output == Output::Table {
+                output::note("sign in there with your company account");
+            }
             Ok(())
         }
         None if wants_link => create_link(&remote, output).await,

@@ -88,11 +88,10 @@ fn print_next_steps(name: &str, settings: &admin::Issuer) {
     }
     if !settings.client_id.is_empty() {
         output::hint(&format!(
-            "register the redirect URIs http://127.0.0.1/callback/{name} (any port) and \
-             https://HOST/console/oidc/callback/{name} with the provider"
+            "register the redirect URI CONSOLE_URL/console/oidc/callback/{name} with the provider"
         ));
         output::hint(
-            "set a guard for the users' agent, and then ask them to run `haltgate login https://HOST`",
+            "set a guard for the users' agent, and then ask them to run `haltgate login CONSOLE_URL`",
         );
     }
 }

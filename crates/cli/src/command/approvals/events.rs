@@ -1,4 +1,4 @@
-//! The stream of approval events, which continues when a login token expires.
+//! The stream of approval events, which continues after a login is refreshed.
 
 use std::collections::{BTreeMap, VecDeque};
 

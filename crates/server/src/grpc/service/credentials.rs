@@ -53,7 +53,7 @@ pub async fn list(
     if !message.issued_by.is_empty() {
         let issuer = admin::normalize_revocation_key(&message.issued_by);
         listed.items.retain(|(_, key)| {
-            key.issued_with.contains(&issuer) && key.holder.revocation_keys().all(|own| own != issuer)
+            key.creator_keys.contains(&issuer) && key.holder.revocation_keys().all(|own| own != issuer)
         });
     }
     Ok(proto::CredentialsListResponse {
@@ -101,7 +101,6 @@ pub async fn open_console(
         by: ctx.principal(),
         id: token.id().clone(),
         secret: token.digest(),
-        revocation_keys: ctx.caller.revocation_keys.clone(),
         until: until.map(|seconds| Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000))),
     };
     let opened = state.propose(ctx, command).await?;

@@ -101,7 +101,6 @@ fn revocation_does_not_read_the_pending_actions_of_other_users() {
                 by: Principal::cluster_wide(format!("cluster/operator/user-{number}")),
                 id: CredentialId::parse(&format!("{number:032}")).unwrap(),
                 secret: Digest::sha256(&[]),
-                revocation_keys: Vec::new(),
                 until: None,
             }));
             assert!(matches!(reply, Reply::Issued(_)), "{reply:?}");

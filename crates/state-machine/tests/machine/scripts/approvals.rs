@@ -170,7 +170,6 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
             by,
             id: id()?,
             secret: Digest::sha256(b"secret"),
-            revocation_keys: vec!["serial/1".to_owned()],
             until: None,
         }),
     })

@@ -147,7 +147,6 @@ pub fn open_console(by: &Principal) -> Command {
         by: by.clone(),
         id: unique_id(),
         secret: Digest::sha256(&[]),
-        revocation_keys: Vec::new(),
         until: None,
     })
 }

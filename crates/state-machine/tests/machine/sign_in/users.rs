@@ -544,18 +544,17 @@ fn only_one_node_claims_a_refresh_token() {
     let id = login.credential.clone().unwrap();
     let stored = Read::get::<Credential>(&world.rows, &id).unwrap().unwrap();
     let seen = stored.saved_login.unwrap().refresh.unwrap();
-    let claim = |nanos| Refresh {
-        attempted_at: haltgate_decision::Timestamp::from_nanos(nanos),
-        is_running: true,
+    let claim = |number| Refresh {
+        claim: Some(number),
         ..seen.clone()
     };
     let swap =
-        |old: &Refresh, new| Command::UpdateLogin(UpdateLogin::SwapRefresh(id.clone(), old.clone(), new));
+        |old: &Refresh, new| Command::UpdateLogin(UpdateLogin::ReplaceRefresh(id.clone(), old.clone(), new));
     for _ in 0..2 {
         world.accepts(swap(&seen, Some(claim(1))));
     }
-    world.refuses(swap(&seen, Some(claim(2))), "retry");
-    world.refuses(swap(&claim(2), None), "retry");
+    world.refuses(swap(&seen, Some(claim(2))), "another request");
+    world.refuses(swap(&claim(2), None), "another request");
     world.accepts(swap(&claim(1), None));
     assert!(!world.is_valid(&login));
 }

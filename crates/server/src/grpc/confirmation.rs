@@ -4,20 +4,23 @@
 //! only read, stop things and manage personal keys. A confirmation is a sign-in with the issuer, so
 //! nothing in that file can produce one. See [`crate::http::login`] for the steps.
 
-use haltgate_decision::{Digest, DurationNs, Keyword};
+use haltgate_decision::identity::Identity;
+use haltgate_decision::{ApprovalId, CredentialId, Digest, DurationNs};
 use haltgate_http_api::admin::request_json;
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError};
 use haltgate_state_machine::row::login::Action;
-use haltgate_state_machine::row::{Credential, Read as _};
+use haltgate_state_machine::row::{Credential, Fault, Read as _, Rows, User};
 use serde_json::Value;
 
 use crate::auth::admission::RequestContext;
 use crate::identity::caller::PresentedCredential;
 use crate::state::cluster_access::ClusterAccess;
 
-/// How long a confirmation counts.
-const VALID_FOR: DurationNs = DurationNs::from_secs(15 * 60);
+/// How long a confirmation permits other changes.
+const RECENT: DurationNs = DurationNs::from_secs(15 * 60);
+/// How long it permits its own request. This is short, so that a release does not apply to a later halt.
+const EXACT: DurationNs = DurationNs::from_secs(60);
 
 /// The confirmation that a request needs.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,18 +38,20 @@ pub async fn check(cluster: &ClusterAccess, ctx: &RequestContext, request: &[u8]
         return Ok(());
     };
     let fields = parse(ctx.rpc, request)?;
-    let requirement = requirement(ctx.rpc, &fields);
     // The state machine limits members to their own account.
-    if requirement == Requirement::None || ctx.identity.is_member() {
+    if ctx.caller.roles.iter().all(Identity::is_member) {
+        return Ok(());
+    }
+    let requirement = cluster.read_local(|view| requirement(view, ctx.rpc, &fields))?;
+    if requirement == Requirement::None {
         return Ok(());
     }
     let login = Box::pin(cluster.read(ctx, |view| view.get::<Credential>(id))).await?;
-    let is_confirmed = login
-        .and_then(|login| login.saved_login?.confirmed)
-        .is_some_and(|(at, action)| {
-            cluster.now() < at.plus(VALID_FOR)
-                && (requirement == Requirement::Recent || action == digest(ctx.rpc, &fields))
-        });
+    let confirmed = login.and_then(|login| login.saved_login?.confirmed);
+    let is_confirmed = confirmed.is_some_and(|(at, action)| match requirement {
+        Requirement::Exact => cluster.now() < at.plus(EXACT) && action == digest(ctx.rpc, &fields),
+        Requirement::Recent | Requirement::None => cluster.now() < at.plus(RECENT),
+    });
     let reason = "a login needs a confirmation in the browser for this request; unattended programs need a service key";
     is_confirmed
         .then_some(())
@@ -54,29 +59,55 @@ pub async fn check(cluster: &ClusterAccess, ctx: &RequestContext, request: &[u8]
 }
 
 /// Describes a request for the page on which the user confirms it.
-pub fn describe(issuer: Keyword, rpc: Rpc, request: &[u8]) -> Result<Action, RpcError> {
-    let mut fields = parse(rpc, request)?;
-    let digest = digest(rpc, &fields);
-    // The description enters the Raft log, which must not contain a call's arguments or a channel's
-    // secret. Other changes can also be too large.
-    let is_shown = requirement(rpc, &fields) == Requirement::Exact;
-    let details = fields.as_object_mut().filter(|_| is_shown).map(|fields| {
-        fields.retain(|name, _| !matches!(name.as_str(), "request_id" | "info_digest" | "successor"));
-        serde_json::to_string_pretty(fields).unwrap_or_default()
-    });
+pub fn describe(
+    cluster: &ClusterAccess,
+    ctx: &RequestContext,
+    user: User,
+    request: &[u8],
+) -> Result<Action, RpcError> {
+    let fields = parse(ctx.rpc, request)?;
+    let mut details = vec![("signed in as".to_owned(), user.name.to_string())];
+    cluster.read_local(|view| {
+        // The description enters the Raft log, which must not contain a call's arguments or a
+        // channel's secret. Other changes can also be too large.
+        let is_shown = requirement(view, ctx.rpc, &fields)? == Requirement::Exact;
+        for (name, value) in fields.as_object().into_iter().flatten().filter(|_| is_shown) {
+            let text = match name.as_str() {
+                "request_id" | "info_digest" => continue,
+                "successor" => "a call with other arguments".to_owned(),
+                _ => value.as_str().map_or_else(|| format!("{value:#}"), str::to_owned),
+            };
+            details.push((name.replace('_', " "), text));
+        }
+        if let Some(Ok(id)) = text(&fields, "approval_id").map(ApprovalId::parse)
+            && let Some(approval) = view.approval(&id)?
+            && ctx.principal().may_access(&approval.organization)
+        {
+            details.push((
+                "call".to_owned(),
+                format!("{} by {}", approval.tool, approval.requested_by),
+            ));
+        }
+        Ok(())
+    })?;
     Ok(Action {
-        issuer,
-        method: rpc.path().rsplit('.').next().unwrap_or_default().to_owned(),
-        details: details.unwrap_or_default(),
-        digest,
+        issuer: user.issuer.name,
+        method: ctx.rpc.path().rsplit('.').next().unwrap_or_default().to_owned(),
+        details,
+        digest: digest(ctx.rpc, &fields),
     })
 }
 
 /// Classifies a request. An RPC that is not listed here counts as a change.
-fn requirement(rpc: Rpc, fields: &Value) -> Requirement {
+fn requirement(rows: &impl Rows, rpc: Rpc, fields: &Value) -> Result<Requirement, Fault> {
     let method = rpc.path().rsplit('/').next().unwrap_or_default();
-    let decision = fields.get("decision").and_then(Value::as_str);
-    match rpc {
+    let decision = text(fields, "decision");
+    let key = text(fields, "key_id").and_then(|id| CredentialId::parse(id).ok());
+    let key = key.map_or(Ok(None), |id| rows.get::<Credential>(&id))?;
+    Ok(match rpc {
+        // These can take the kill switch away from a pager or from all users.
+        Rpc::CredentialsRevoke if key.is_some_and(|key| key.is_service_key()) => Requirement::Exact,
+        Rpc::IssuersDelete => Requirement::Exact,
         _ if rpc.is_stop() || method.starts_with("Get") || method.starts_with("List") => Requirement::None,
         _ if fields.get("dry_run").is_some() => Requirement::None,
         Rpc::GuardsPreview
@@ -99,7 +130,11 @@ fn requirement(rpc: Rpc, fields: &Value) -> Requirement {
         | Rpc::IdentitiesReinstate
         | Rpc::IssuersSet => Requirement::Exact,
         _ => Requirement::Recent,
-    }
+    })
+}
+
+fn text<'a>(fields: &'a Value, name: &str) -> Option<&'a str> {
+    fields.get(name)?.as_str()
 }
 
 fn parse(rpc: Rpc, request: &[u8]) -> Result<Value, RpcError> {
