@@ -1,8 +1,10 @@
 //! Divides the proxy's capacity, so that the heaviest users are refused first as a pool fills.
 //!
-//! Open requests cannot be taken back, so a small part must stay free for newcomers. A key may use
-//! eight times as much as remains free, and an organization sixteen times as much. Alone, they can
-//! therefore have 8/9 and 16/17 of a pool. The unverified keys of one network can have 9/10.
+//! Open requests cannot be taken back, so a small part must stay free for newcomers. For one
+//! upstream, a key may use eight times as much as remains free, and an organization sixteen times as
+//! much. Alone, they can therefore have 8/9 and 16/17 of a pool. Their totals may be twice those
+//! multiples, so an upstream that hangs leaves room for a fallback. The unverified keys of one network
+//! can have 9/10.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,8 +32,16 @@ struct PoolState {
     limit: &'static str,
     gauge: IntGauge,
     free: usize,
-    /// The amount that each key, network and organization uses, if it is not zero.
-    used: HashMap<Digest, usize>,
+    /// The amount that each share uses, if it is not zero.
+    used: HashMap<Share, usize>,
+}
+
+/// What a key, a network or an organization uses.
+#[derive(PartialEq, Eq, Hash)]
+enum Share {
+    Total(Digest),
+    /// The part for one upstream, or for the work that does not wait for any.
+    Upstream(Digest, Option<Digest>),
 }
 
 /// The digests of the API key and the organization that a reservation counts against.
@@ -41,14 +51,25 @@ pub struct Consumer {
     /// The client's network, which counts only until the cluster has accepted the key.
     pub network: Option<Digest>,
     pub organization: Digest,
+    /// The upstream that the work waits for.
+    pub upstream: Option<Digest>,
 }
 
 impl Consumer {
-    /// Returns the ID of each share, and the multiple of the free amount that it may use.
-    fn shares(self) -> impl Iterator<Item = (Digest, usize)> {
+    /// Returns each share, and the multiple of the free amount that it may use.
+    fn shares(self) -> impl Iterator<Item = (Share, usize)> {
         [(self.key, KEY_FACTOR), (self.organization, ORGANIZATION_FACTOR)]
             .into_iter()
-            .chain(self.network.map(|network| (network, NETWORK_FACTOR)))
+            .flat_map(move |(id, factor)| {
+                [
+                    (Share::Upstream(id, self.upstream), factor),
+                    (Share::Total(id), 2 * factor),
+                ]
+            })
+            .chain(
+                self.network
+                    .map(|network| (Share::Total(network), NETWORK_FACTOR)),
+            )
     }
 }
 
@@ -90,7 +111,7 @@ impl Reservation {
             .free
             .checked_sub(amount)
             .ok_or_else(|| Failure::overloaded(state.limit))?;
-        let fits = |(id, factor): (Digest, usize)| {
+        let fits = |(id, factor): (Share, usize)| {
             state.used.get(&id).unwrap_or(&0) + amount <= free.saturating_mul(factor)
         };
         if !self.consumer.shares().all(fits) {
@@ -178,6 +199,7 @@ mod tests {
         Consumer {
             key: Digest::sha256(&[key]),
             network: None,
+            upstream: None,
             organization: Digest::sha256(organization),
         }
     }
@@ -190,6 +212,20 @@ mod tests {
         assert!(memory.grow_to(1 << 20).is_err());
         drop(unread);
         assert!(memory.grow_to(1 << 20).is_ok());
+    }
+
+    #[test]
+    fn hung_upstream_leaves_room_for_a_fallback_and_for_other_keys() {
+        let pool = pool(153);
+        let take_all = |(key, upstream): (u8, u8)| {
+            let consumer = Consumer {
+                upstream: Some(Digest::sha256(&[upstream])),
+                ..consumer(b"acme", key)
+            };
+            Vec::from_iter(std::iter::from_fn(|| pool.reserve(consumer, 1).ok()))
+        };
+        let taken = [(1, 1), (1, 2), (1, 3), (2, 2)].map(take_all);
+        assert_eq!(taken.each_ref().map(Vec::len), [136, 8, 0, 4]);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use hyper::{Method, Request, StatusCode};
 use reqwest::Url;
 use tokio::time::Instant;
 
-use crate::capacity::ResponseMemory;
+use crate::capacity::{Consumer, ResponseMemory};
 use crate::cluster::conversation::Conversation;
 use crate::cluster::interrupts::{self, Interrupts};
 use crate::cluster::pricing::Pricing;
@@ -194,7 +194,11 @@ async fn forward(
         .await?;
     // The key's organization may not have been known before.
     drop(pending);
-    let _pending = state.pending_work.reserve(session.key.consumer(), 1)?;
+    let consumer = Consumer {
+        upstream: Some(Digest::sha256(forwarder.base_url.as_str().as_bytes())),
+        ..session.key.consumer()
+    };
+    let _pending = state.pending_work.reserve(consumer, 1)?;
     let (upstream, organization) = (&forwarder.upstream, Arc::clone(&session.organization));
     if !upstream.serves(&organization.id) {
         let message = format!(
@@ -225,7 +229,7 @@ async fn forward(
         }
         checked?;
     }
-    let memory = state.body_memory.reserve(session.key.consumer(), 0)?;
+    let memory = state.body_memory.reserve(consumer, 0)?;
     let read = inbound::read_body(
         unread,
         compression,

@@ -184,10 +184,11 @@ def test_heaviest_key_is_refused_first_and_idle_connections_make_room(site: Site
     assert (response.status, response.headers["retry-after"]) == (503, "1")
     assert "the limit `requests`" in read_rest(response)
     assert len(streams) > 0.85 * proxy.metric('limit_capacity{limit="requests"}')
+    site.server.script = "Hello."
+    assert proxy.send(site.key, *model_request("messages", limit=10))[0] == 200, "no fallback"
     address = "127.0.0.1", int(proxy.url.rpartition(":")[2])
     for _ in range(1500):
         site.stack.enter_context(socket.create_connection(address)).sendall(b"G")
-    site.server.script = "Hello."
     until(lambda: proxy.send(other, *CHAT)[0] == 200, timeout=20)
     gate.set()
     assert all("[DONE]" in read_rest(stream) for stream in streams)

@@ -167,6 +167,7 @@ mod tests {
         let consumer = Consumer {
             key: id,
             network: None,
+            upstream: None,
             organization: id,
         };
         (Queue::new(Pool::new("queue_memory", 1 << 20, gauge)), consumer)

@@ -140,6 +140,7 @@ impl Key {
             key: self.holder.get().copied().unwrap_or(self.digest),
             network: network.map(|network| bounded_map::key(&["network", &network])),
             organization: bounded_map::key(&["organization", id]),
+            upstream: None,
         }
     }
 }

@@ -391,6 +391,7 @@ mod tests {
         let key = haltgate_decision::Digest::sha256(b"key");
         let consumer = crate::capacity::Consumer {
             network: None,
+            upstream: None,
             key,
             organization: key,
         };
