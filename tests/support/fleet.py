@@ -74,9 +74,9 @@ class Fleet:
         self.processes = {f"Node {id}": node for id, node in cluster.local.processes.items()}
 
     def simulate(
-        self, group: str, agents: range, start_seconds: int, interval_ms: int
+        self, group: str, agents: range, start_seconds: int, interval_ms: int | None = None
     ) -> list[AgentProcess]:
-        """Starts simulated agents, each of which makes a call every `interval_ms`."""
+        """Starts simulated agents, which call every `interval_ms`, or else after `offer_call`."""
         processes, count = [], min(self.options.processes, len(agents))
         for index in range(count):
             share = agents[len(agents) * index // count : len(agents) * (index + 1) // count]
@@ -89,7 +89,7 @@ class Fleet:
                 "estimate": f"{ESTIMATE:.9f}",
                 "cost": f"{COST:.9f}",
             }
-            flags = [f"--{name}={value}" for name, value in arguments.items()]
+            flags = [f"--{name}={value}" for name, value in arguments.items() if value is not None]
             command = [self.options.generator, "fleet", *flags, *self.cluster.https]
             processes.append(self.start_process(f"{group} {index + 1}", group, command))
         return processes
@@ -183,6 +183,11 @@ class AgentProcess:
             )
         stack.callback(self.process.kill)
         self._output, self._incomplete_line = stack.enter_context(path.open("rb")), b""
+
+    def offer_call(self) -> None:
+        """Makes a free simulated agent start a call. The call is dropped if all agents are busy."""
+        assert self.process.stdin
+        self.process.stdin.write(b"\n")
 
     def new_events(self) -> list[Event]:
         *lines, self._incomplete_line = (self._incomplete_line + self._output.read()).split(b"\n")

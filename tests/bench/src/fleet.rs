@@ -1,7 +1,7 @@
 //! Simulates many agents, each of which behaves like one process that uses the Python SDK.
 //!
 //! This command only generates the load and prints its events.
-//! `tests/e2e/benchmarks/benchmark_fleet.py` starts it and the nodes, and evaluates the events.
+//! `tests/support/fleet.py` starts it and the nodes, and evaluates the events.
 
 mod agent;
 mod client;
@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -53,14 +53,24 @@ pub struct Args {
 pub async fn run(args: Args) -> Result<(), Box<dyn std::error::Error>> {
     let cluster = Arc::new(Cluster::new(args.nodes, &args.ca, &args.api_key)?);
     let (stop, stopped) = watch::channel(());
+    let arrivals = Arc::new(Notify::new());
     let (mut agents, now) = (JoinSet::new(), Instant::now());
     for index in 0..args.agents {
         let log = Log::new(args.first_agent + index);
         let agent = Agent::new(Arc::clone(&cluster), args.workload.clone(), log);
         let start_at = now + Duration::from_millis(args.start_ms) * index / args.agents;
-        agents.spawn(agent.run(start_at, stopped.clone()));
+        agents.spawn(agent.run(start_at, Arc::clone(&arrivals), stopped.clone()));
     }
-    tokio::task::spawn_blocking(|| std::io::copy(&mut std::io::stdin(), &mut std::io::sink())).await??;
+    // Each line wakes the agent that has been free for the longest time. `Notify` stores at most
+    // one notification, so no backlog builds up while all agents are busy.
+    let read_arrivals = move || -> std::io::Result<()> {
+        for line in std::io::stdin().lines() {
+            line?;
+            arrivals.notify_one();
+        }
+        Ok(())
+    };
+    tokio::task::spawn_blocking(read_arrivals).await??;
     drop(stop);
     timeout(EXIT_TIMEOUT, agents.join_all())
         .await

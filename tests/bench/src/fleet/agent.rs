@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, interval_at, sleep, sleep_until};
+use tokio::time::{Instant, Interval, interval_at, sleep, sleep_until};
 
 use crate::sdk_requests::SdkCall;
 
@@ -25,9 +25,10 @@ const MAX_REPORT_DELAY: Duration = Duration::from_secs(5);
 /// The calls that each agent makes.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Workload {
-    /// The time between two calls of an agent, in milliseconds.
+    /// The time between two calls of an agent, in milliseconds. Without it, each line of standard
+    /// input makes one free agent start a call.
     #[arg(long)]
-    interval_ms: NonZeroU64,
+    interval_ms: Option<NonZeroU64>,
     /// The estimate of each call, in US dollars.
     #[arg(long)]
     estimate: String,
@@ -69,17 +70,19 @@ impl Agent {
     }
 
     /// Makes calls, even during a halt, until the sender of `stopped` is dropped.
-    pub async fn run(mut self, start_at: Instant, mut stopped: watch::Receiver<()>) {
+    pub async fn run(mut self, start_at: Instant, arrivals: Arc<Notify>, mut stopped: watch::Receiver<()>) {
         sleep_until(start_at).await;
         // The schedule does not depend on the responses, so a slow cluster gets no less load.
-        let interval = Duration::from_millis(self.workload.interval_ms.get());
-        let mut schedule = interval_at(start_at + random_part(interval), interval);
+        let mut schedule = self.workload.interval_ms.map(|milliseconds| {
+            let interval = Duration::from_millis(milliseconds.get());
+            interval_at(start_at + random_part(interval), interval)
+        });
         let mut session = self.open_session().await;
         loop {
             let is_poll = tokio::select! {
                 biased;
                 _ = stopped.changed() => return,
-                _ = schedule.tick() => false,
+                () = next_call(schedule.as_mut(), &arrivals) => false,
                 () = self.needs_poll.notified() => true,
             };
             match &session {
@@ -153,5 +156,14 @@ impl Agent {
             }
             delay = MAX_REPORT_DELAY.min(delay * 2);
         }
+    }
+}
+
+/// Waits until the agent's next call is due. Canceling the wait loses no call.
+async fn next_call(schedule: Option<&mut Interval>, arrivals: &Notify) {
+    if let Some(schedule) = schedule {
+        schedule.tick().await;
+    } else {
+        arrivals.notified().await;
     }
 }
