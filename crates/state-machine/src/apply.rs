@@ -5,6 +5,7 @@
 //! *refusal* rejects one command, whereas a *fault* stops the node.
 
 use haltgate_audit::Entry;
+use haltgate_decision::identity::is_service_key;
 
 use crate::apply_context::{ApplyContext, ApplyError, ApplyInput, ApplyResult};
 use crate::command::{Batch, Command};
@@ -75,7 +76,9 @@ pub fn apply<'c, R: Rows>(
             Err(ApplyError::Fault(fault)) => return Err(fault),
         };
         if std::mem::take(&mut ctx.is_last_use_outdated)
-            && matches!(reply, Reply::Verdict(_) | Reply::Registered(_))
+            && (matches!(reply, Reply::Verdict(_) | Reply::Registered(_))
+                || !matches!(reply, Reply::Refused(_))
+                    && command.by().is_some_and(|by| is_service_key(&by.name)))
         {
             credential::record_use(&mut ctx, command)?;
         }

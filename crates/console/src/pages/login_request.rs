@@ -6,6 +6,7 @@ use haltgate_protocol::RpcError;
 use maud::html;
 
 use crate::pages::sign_in::{issuer_buttons, standalone_page};
+use crate::view::url::approval_url;
 use crate::view::widgets::{PropertyList, Tone, banner, code_block, labeled};
 
 /// The path at which a user types the code of `haltgate login`.
@@ -64,7 +65,11 @@ pub fn request_page(page: &RequestPage<'_>) -> Response {
     let mut properties = PropertyList::default().optional("Request", page.action.map(|(method, _)| method));
     for (name, text) in page.action.iter().flat_map(|(_, details)| *details) {
         let (initial, rest) = name.split_at_checked(1).unwrap_or_default();
-        let value = html! { @if text.contains('\n') { (code_block(text)) } @else { (text) } };
+        let value = html! {
+            @if text.contains('\n') { (code_block(text)) } @else { (text) }
+            // This page needs no sign-in, so it cannot show the arguments itself.
+            @if name == "approval id" { " " a href=(approval_url(text)) { "See the arguments" } }
+        };
         properties = properties.row(&format!("{}{rest}", initial.to_uppercase()), value);
     }
     let properties = properties
@@ -96,7 +101,7 @@ pub fn return_to_terminal(failure: Option<&RpcError>) -> Response {
         h1 { "Return to your terminal" }
         @match failure {
             Some(failure) => { (banner(Tone::Bad, &failure.message)) }
-            None => { p { "It shows the result. You can close this page." } }
+            None => { p { "It shows whether this succeeded. If you have stopped the command, run it again." } }
         }
     };
     standalone_page(status(failure), "Return to your terminal", content)

@@ -74,6 +74,11 @@ pub fn describe(
         for (name, value) in fields.as_object().into_iter().flatten().filter(|_| is_shown) {
             let text = match name.as_str() {
                 "request_id" | "info_digest" => continue,
+                "decision" => value
+                    .as_str()
+                    .unwrap_or_default()
+                    .replace("APPROVAL_DECISION_", "")
+                    .to_lowercase(),
                 "successor" => "a call with other arguments".to_owned(),
                 _ => value.as_str().map_or_else(|| format!("{value:#}"), str::to_owned),
             };

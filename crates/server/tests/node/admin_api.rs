@@ -369,6 +369,15 @@ async fn service_key_counts_as_its_issuer_and_is_listed_when_she_is_revoked() {
             .map(|key| key["key_id"].as_str()),
     );
     assert_eq!(ids, [second.split('_').nth(1)]);
+    let by_name = expect(
+        200,
+        &node,
+        ROOT,
+        "credentials/list",
+        json!({ "issued_by": "cluster/admin/bot" }),
+    )
+    .await;
+    assert_eq!(by_name["credentials"].as_array().unwrap().len(), 2);
     node.stop().await;
 }
 

@@ -49,7 +49,7 @@ haltgate_decision::stored! {
         7 creator_keys: Vec<String>,
         /// The description of a key.
         8 label: Option<String>,
-        /// The log time of a key's last verdict or registration, to within [`LAST_USE_INTERVAL`].
+        /// The log time of a key's last verdict, registration or change, to within [`LAST_USE_INTERVAL`].
         9 last_used_at: Option<Timestamp>,
         /// The user, if the credential derives from a sign-in with an issuer.
         10 user: Option<Box<UserCredential>>,

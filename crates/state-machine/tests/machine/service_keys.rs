@@ -74,6 +74,8 @@ fn service_key_stays_within_its_limits() {
     let entry = world.entries.last().unwrap();
     assert_eq!(entry.operator_id, "cluster/operator/root:billing");
     assert_eq!(entry.credential_id, "billing");
+    let stored = haltgate_state_machine::query::credential(&world.rows, billing.credential.as_ref().unwrap());
+    assert!(stored.unwrap().unwrap().last_used_at.is_some());
     assert_refused(&world.apply(grant(pager, "c")), "can only engage halts");
     assert_refused(
         &world.apply(issue_command(billing.clone(), "child", false)),

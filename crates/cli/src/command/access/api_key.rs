@@ -80,7 +80,7 @@ pub(super) async fn warn_of_issued_keys(remote: &Remote, issuer: &str) {
         Ok(keys) => {
             for key in keys {
                 output::warning(&format!(
-                    "{issuer} issued the key {} for {}, which still works",
+                    "revoking {issuer} does not stop the key {} of {}",
                     key.key_id, key.identity
                 ));
             }

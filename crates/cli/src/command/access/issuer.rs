@@ -87,6 +87,9 @@ fn print_next_steps(name: &str, settings: &admin::Issuer) {
         output::note("nodes use an http:// URL only if their [[issuer_connections]] list it");
     }
     if !settings.client_id.is_empty() {
+        if settings.proxy_url.is_empty() && !settings.trust_reports {
+            output::note("the users' model calls are refused until you set `proxy_url` or `trust_reports`");
+        }
         output::hint(&format!(
             "register the redirect URI CONSOLE_URL/console/oidc/callback/{name} with the provider"
         ));

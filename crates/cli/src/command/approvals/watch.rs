@@ -100,9 +100,12 @@ async fn ask_about_each(remote: &Remote, events: Events<'_>, mut keys: Keys) -> 
         let Some(key) = key else { return Ok(()) };
         // With a login, the answer waits for a confirmation in the browser.
         tokio::select! {
-            result = answer(remote, &approval, key) => result.unwrap_or_else(|error| output::error(&error)),
-            () = keys.wait_for_quit(), if remote.pool.has_login() => return Ok(()),
+                   result = answer(remote, &approval, key) => result.unwrap_or_else(|error| output::error(&error)),
+                   () = keys.wait_for_quit(), if remote.pool.has_login() => {
+        output::outln!("Stopped waiting for the confirmation.");
+        return Ok(());
         }
+               }
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use haltgate_conversions::admin;
 use haltgate_decision::Timestamp;
+use haltgate_decision::identity::SERVICE_SEPARATOR;
 use haltgate_protocol::proto::haltgate::admin::v1 as proto;
 use haltgate_protocol::{Code, RpcError};
 use haltgate_state_machine::command::OpenConsole;
@@ -53,7 +54,16 @@ pub async fn list(
     if !message.issued_by.is_empty() {
         let issuer = admin::normalize_revocation_key(&message.issued_by);
         listed.items.retain(|(_, key)| {
-            key.creator_keys.contains(&issuer) && key.holder.revocation_keys().all(|own| own != issuer)
+            // A service key was requested as `ROLE/NAME`, but revoking that name does not stop it.
+            let name = key
+                .holder
+                .name
+                .rsplit_once('/')
+                .zip(key.holder.name.rsplit_once(SERVICE_SEPARATOR));
+            let has_name =
+                name.is_some_and(|((role, _), (_, service))| format!("{role}/{service}") == issuer);
+            (has_name || key.creator_keys.contains(&issuer))
+                && key.holder.revocation_keys().all(|own| own != issuer)
         });
     }
     Ok(proto::CredentialsListResponse {
