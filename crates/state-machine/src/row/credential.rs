@@ -19,7 +19,7 @@ pub const AGENT_KEYS_MAX: usize = 4_096;
 pub const SERVICE_KEYS_MAX: usize = 256;
 /// The maximum number of personal keys per user. One command may have to change all of them.
 pub const PERSONAL_KEYS_MAX: usize = 16;
-/// The [group](Credential::key_group) of the keys that operators issue to agents and sidecars.
+/// The group, in the index, of the keys that operators issue to agents and sidecars.
 pub const AGENT_KEYS: &str = "agents";
 /// The shortest lifetime of an API key.
 pub const CREDENTIAL_TTL_MIN: DurationNs = DurationNs::from_secs(3600);
