@@ -292,11 +292,15 @@ class IssuerCluster(ClusterAdmin):
 
     def try_sign_in(self, user: str, node: int = 0) -> HttpResponse:
         """Signs `user` in as `haltgate login` does. A successful response has the `token`."""
-        started = self.request("/v1/login", {}, node=node)
+        # A cluster that trusts this header applies no limit for one address.
+        address = f"10.{secrets.randbelow(256)}.{secrets.randbelow(256)}.1"
+        started = self.request("/v1/login", {}, node=node, x_forwarded_for=address)
         if started.status != 200:
             return started
         token, code = started.body["token"], started.body["code"]
-        Browser(self.ca, user).answer(started.body["url"], code)
+        browser = Browser(self.ca, user)
+        browser.headers["x-forwarded-for"] = address
+        browser.answer(started.body["url"], code)
         response = self.request(f"/v1/login/poll?code={code}", {}, token, node)
         if response.status == 200:
             response.body["token"] = token
@@ -323,6 +327,7 @@ class Browser:
     def __init__(self, ca: str, user: str = "") -> None:
         self.tls, self.user, self.cookies = ssl.create_default_context(cafile=ca), user, {"": ""}
         self.address = "127." + ".".join(str(1 + secrets.randbelow(254)) for _ in range(3))
+        self.headers: dict[str, str] = {}
 
     def open(self, url: str, form: dict[str, str] | None = None, **headers: str) -> HttpResponse:
         """Loads a page, and follows its redirects."""
@@ -334,7 +339,7 @@ class Browser:
         connection = HTTPConnection(parts.netloc, **options)
         if parts.scheme == "https":
             connection = HTTPSConnection(parts.netloc, context=self.tls, **options)
-        sent = {name.replace("_", "-"): value for name, value in headers.items()}
+        sent = self.headers | {name.replace("_", "-"): value for name, value in headers.items()}
         sent["cookie"] = "; ".join(f"{name}={text}" for name, text in self.cookies.items() if text)
         with closing(connection):
             body = form and urlencode(form)

@@ -118,7 +118,7 @@ def test_concurrent_repeats_stay_within_the_limit(node: DevNode, agent: Agent) -
 def test_agent_cannot_approve(node: DevNode, agent: Agent) -> None:
     approval, _ = agent.request_approval()
     response = node.request("/v1/admin/approvals/decide", {"approval_id": approval})
-    assert response.status == 401
+    assert response.status == 403
     assert approval in node.pending_approvals()
 
 

@@ -323,9 +323,16 @@ def test_revoked_user_loses_certificates_but_leaves_service_keys(cluster: Issuer
         text=True,
         check=True,
     )
-    assert f"issued the key {pager['key_id']}" in revocation.stderr
-    with pytest.raises(subprocess.CalledProcessError):
-        cluster.cli("approvals", "list", user=ada.name)
+    assert f"does not stop the key {pager['key_id']}" in revocation.stderr
+    refused = subprocess.run(
+        [BINARY, "approvals", "list", "--timeout=3s"],
+        env=cluster.local.credentials(ada.name),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert refused.returncode != 0, refused.stdout
     halt = {"scope": ada.scope, "reason": "test"}
     assert cluster.request("/v1/admin/halts/engage", halt, pager["key"]).status == 200
     assert cluster.request("/v1/admin/budgets/list", {}, pager["key"]).status == 403

@@ -25,7 +25,8 @@ def issuer() -> Iterator[MockIssuer]:
 
 @pytest.fixture
 def cluster(issuer: MockIssuer) -> Iterator[IssuerCluster]:
-    with IssuerCluster(issuer) as cluster:
+    settings = '[console]\ntrusted_proxies = ["127.0.0.1/32"]\n'
+    with IssuerCluster(issuer, settings=settings) as cluster:
         cluster.set_issuer("pods", issuer.workload_settings())
         cluster.set_issuer("company", issuer.login_settings())
         yield cluster
@@ -302,7 +303,8 @@ def test_refresh_token_does_not_go_to_a_new_url(issuer: MockIssuer) -> None:
 
 def test_login_without_offline_access_ends_after_the_sign_in_interval(issuer: MockIssuer) -> None:
     issuer.scopes_supported, issuer.sends_refresh_tokens = ["openid", "profile", "email"], False
-    with IssuerCluster(issuer) as cluster:
+    settings = '[console]\ntrusted_proxies = ["127.0.0.1/32"]\n'
+    with IssuerCluster(issuer, settings=settings) as cluster:
         cluster.set_issuer("company", issuer.login_settings(sign_in_interval="3s"))
         started, login = monotonic(), cluster.sign_in("ada")
         until(lambda: status(cluster, login) == 401)
