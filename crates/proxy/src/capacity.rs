@@ -2,9 +2,9 @@
 //!
 //! Open requests cannot be taken back, so a small part must stay free for newcomers. For one
 //! upstream, a key may use eight times as much as remains free, and an organization sixteen times as
-//! much. Alone, they can therefore have 8/9 and 16/17 of a pool. Their totals may be twice those
-//! multiples, so an upstream that hangs leaves room for a fallback. The unverified keys of one network
-//! can have 9/10.
+//! much. Alone, they can therefore have 8/9 and 16/17 of a pool. Their totals may be 1.5 times
+//! those multiples, so an upstream that hangs leaves room for a fallback. The unverified keys of one
+//! network can have 9/10.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ impl Consumer {
             .flat_map(move |(id, factor)| {
                 [
                     (Share::Upstream(id, self.upstream), factor),
-                    (Share::Total(id), 2 * factor),
+                    (Share::Total(id), factor * 3 / 2),
                 ]
             })
             .chain(
@@ -224,8 +224,8 @@ mod tests {
             };
             Vec::from_iter(std::iter::from_fn(|| pool.reserve(consumer, 1).ok()))
         };
-        let taken = [(1, 1), (1, 2), (1, 3), (2, 2)].map(take_all);
-        assert_eq!(taken.each_ref().map(Vec::len), [136, 8, 0, 4]);
+        let taken = [(1, 1), (1, 2), (1, 3), (2, 1), (2, 2)].map(take_all);
+        assert_eq!(taken.each_ref().map(Vec::len), [136, 5, 0, 3, 2]);
     }
 
     #[test]

@@ -42,7 +42,13 @@ pub async fn check(cluster: &ClusterAccess, ctx: &RequestContext, request: &[u8]
     if ctx.caller.roles.iter().all(Identity::is_member) {
         return Ok(());
     }
-    let requirement = cluster.read_local(|view| requirement(view, ctx.rpc, &fields))?;
+    let requirement = match ctx.rpc {
+        // This node may not have applied the key yet.
+        Rpc::CredentialsRevoke => {
+            Box::pin(cluster.read(ctx, |view| requirement(view, ctx.rpc, &fields))).await?
+        }
+        _ => cluster.read_local(|view| requirement(view, ctx.rpc, &fields))?,
+    };
     if requirement == Requirement::None {
         return Ok(());
     }
@@ -93,6 +99,15 @@ pub fn describe(
                 format!("{} by {}", approval.tool, approval.requested_by),
             ));
         }
+        if let Some(key) = named_key(view, &fields)?.filter(Credential::is_service_key)
+            && !ctx.identity.is_member()
+            && ctx
+                .identity
+                .organization()
+                .is_none_or(|own| key.holder.organization.as_ref() == Some(own))
+        {
+            details.push(("key of".to_owned(), key.holder.name));
+        }
         Ok(())
     })?;
     Ok(Action {
@@ -107,8 +122,7 @@ pub fn describe(
 fn requirement(rows: &impl Rows, rpc: Rpc, fields: &Value) -> Result<Requirement, Fault> {
     let method = rpc.path().rsplit('/').next().unwrap_or_default();
     let decision = text(fields, "decision");
-    let key = text(fields, "key_id").and_then(|id| CredentialId::parse(id).ok());
-    let key = key.map_or(Ok(None), |id| rows.get::<Credential>(&id))?;
+    let key = named_key(rows, fields)?;
     Ok(match rpc {
         // These can take the kill switch away from a pager or from all users.
         Rpc::CredentialsRevoke if key.is_some_and(|key| key.is_service_key()) => Requirement::Exact,
@@ -136,6 +150,11 @@ fn requirement(rows: &impl Rows, rpc: Rpc, fields: &Value) -> Result<Requirement
         | Rpc::IssuersSet => Requirement::Exact,
         _ => Requirement::Recent,
     })
+}
+
+fn named_key(rows: &impl Rows, fields: &Value) -> Result<Option<Credential>, Fault> {
+    let id = text(fields, "key_id").and_then(|id| CredentialId::parse(id).ok());
+    id.map_or(Ok(None), |id| rows.get(&id))
 }
 
 fn text<'a>(fields: &'a Value, name: &str) -> Option<&'a str> {

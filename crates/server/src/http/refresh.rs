@@ -115,7 +115,10 @@ impl HttpState {
             claim: Some(u64::from_le_bytes(random)),
             ..previous.clone()
         };
-        swap(&previous, Some(claimed.clone())).await?;
+        // The claim is not retried, because each request of the login can start such a task.
+        let claim = UpdateLogin::ReplaceRefresh(login.id.clone(), previous.clone(), Some(claimed.clone()));
+        self.commit(Command::UpdateLogin(claim), Priority::RetryIfFull)
+            .await?;
         let Some(token) = decrypt(issuer, login, &previous.encrypted_token) else {
             return swap(&claimed, None).await;
         };

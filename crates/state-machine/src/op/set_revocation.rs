@@ -8,7 +8,7 @@
 
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::OrganizationId;
-use haltgate_decision::identity::SERVICE_SEPARATOR;
+use haltgate_decision::identity::{SERVICE_SEPARATOR, is_service_key};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::SetRevocation;
@@ -17,8 +17,8 @@ use crate::row::key::revocation_range;
 use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
-    Credential, FirstRequest, Key, PendingAction, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX,
-    REVOKED_PER_ORGANIZATION_MAX, Read as _, Record, Requester, Revoked, User,
+    FirstRequest, Key, PendingAction, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX,
+    Read as _, Record, Requester, Revoked, User,
 };
 use crate::step::{pending_actions, revocation, user};
 
@@ -134,10 +134,8 @@ fn reinstate(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult
         format_args!("the revocation of {key}"),
     )?;
     // A revoked user may have kept the secret of a service key that they created.
-    if let Some(id) = &command.by.credential
-        && ctx.require::<Credential>(id)?.creator_keys.contains(key)
-    {
-        return Err(ctx.permission_denied(&command.by, AccessError::RevokedCaller(key.clone())));
+    if is_service_key(user) {
+        return Err(ctx.permission_denied(&command.by, AccessError::SignInLimits));
     }
     // The user's remaining pending actions would otherwise work again.
     if ctx.rows.read(&Key::UnfinishedRevocation(key.clone()))?.is_some() {

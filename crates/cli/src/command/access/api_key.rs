@@ -69,7 +69,7 @@ async fn issue(args: IssueApiKey, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Lists the keys that still work after the revocation of whoever issued them.
+/// Lists the keys that still work after their creator has been revoked.
 pub(super) async fn warn_of_issued_keys(remote: &Remote, issuer: &str) {
     let request = admin::CredentialsListRequest {
         issued_by: issuer.to_owned(),
