@@ -121,7 +121,8 @@ def test_local_model_is_free_unless_this_run_gives_it_a_price(user: User) -> Non
     assert "spent $0.003 " in user.run("ask('my-model')", "--price", "my-*=1,2").stderr
     free = user.run("print(ask('my-model')[0])", "--budget", "0.001")
     assert (free.stdout, "spent $0.00 " in free.stderr) == ("200\n", True), free.stderr
-    assert "counts it as free" in free.stderr.partition("Haltgate: this run")[2]
+    # The note appears while the command runs or, if that ends first, after the summary.
+    assert free.stderr.count("counts it as free") == 1
     assert "MODEL=IN,OUT" in user.run("pass", "--price", "my-model=1").stderr
 
 
