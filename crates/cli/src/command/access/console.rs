@@ -20,7 +20,7 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
     };
     let wants_link = console.link || output == Output::Json;
     match &remote.login {
-        // A login cannot open the console by itself, so the user signs in there.
+        // A login cannot create a console link, so the user must sign in to the console.
         Some(login) => {
             let url = login.profile.console_url.as_ref().unwrap_or(&login.url);
             if !wants_link && !console.no_browser && output::is_interactive() && url.starts_with("https://") {
