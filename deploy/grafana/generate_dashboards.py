@@ -317,9 +317,13 @@ def latency_panels() -> list[list[Panel]]:
         [
             graph(
                 "Verdict latency",
-                "The time that a node takes to decide a call from gRPC, HTTP, a hook or a proxy. It excludes waiting for an approver. "
-                "The objective is a p99 of 25 ms.",
-                {"p99": quantile(0.99, "haltgate_verdict_seconds"), "p50": quantile(0.5, "haltgate_verdict_seconds")},
+                "The time that a node takes to decide a call from gRPC, HTTP, a hook or a proxy. "
+                "It excludes waiting for an approver. The objective is a p99 of 25 ms.",
+                {
+                    "p99": quantile(0.99, "haltgate_verdict_seconds"),
+                    "p50": quantile(0.5, "haltgate_verdict_seconds"),
+                    "p90 wait in the queue": quantile(0.9, "haltgate_queue_wait_seconds"),
+                },
                 unit="s",
                 thresholds=LATENCY,
             ),
@@ -673,7 +677,7 @@ def request_panels() -> list[list[Panel]]:
             ),
             graph(
                 "Calls in flight",
-                "The agent requests that each node is processing.",
+                "The agent requests that are waiting or in progress on each node. Each 4 KiB of a request counts once more.",
                 {"{{instance}}": "haltgate_calls_in_flight"},
             ).decimals(0),
         ],

@@ -37,6 +37,14 @@ impl Strace {
         Self::attach(cluster, node, &["-e", &delay])
     }
 
+    /// Also delays each write to a socket by `send`.
+    pub fn delay_syncs_and_sends(cluster: &Cluster, node: usize, sync: Duration, send: Duration) -> Self {
+        let syncs = format!("inject=fsync,fdatasync:delay_exit={}", sync.as_micros());
+        let sends = format!("inject=writev,sendto,sendmsg:delay_enter={}", send.as_micros());
+        let traced = "trace=fsync,fdatasync,writev,sendto,sendmsg";
+        Self::attach(cluster, node, &["-e", traced, "-e", &syncs, "-e", &sends])
+    }
+
     fn attach(cluster: &Cluster, node: usize, inject: &[&str]) -> Self {
         let output_file = cluster.dir().join(format!("strace-{}", node + 1));
         let child = Command::new("strace")

@@ -1,8 +1,5 @@
 //! Tests that operators and other organizations are still served while one organization overloads
 //! every node.
-//!
-//! Load shedding means that a node rejects excess calls early, so that the remaining calls do not
-//! wait long.
 
 #![expect(
     clippy::expect_used,
@@ -15,15 +12,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use chaos::background_load::percentiles;
-use chaos::cluster::Cluster;
+use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{engage, register, search_call};
-use haltgate_client::{Client, Registration, request_id};
+use haltgate_client::{Client, Registration, RpcError, request_id};
 use haltgate_protocol::proto::shackle::v1 as sp;
 use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use crate::fsync::Strace;
 
-/// The number of concurrent callers. It exceeds the total capacity of the queues.
+/// The number of concurrent callers. Most of them wait at the entrances.
 const CALLERS: usize = 3_000;
 
 /// The nice value of the callers. In production, they would run on other machines.
@@ -79,12 +76,9 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
                 percentiles(latencies.iter().copied())
             );
         }
-        // A rejection must arrive within the SDKs' default timeout, so that the client can try
-        // another node or give up.
-        let [median, ..] = percentiles(overloaded.rejected);
         assert!(
-            median < Duration::from_secs(1),
-            "the median rejection took {median:?}"
+            overloaded.rejected.is_empty(),
+            "calls should wait instead of being rejected"
         );
         slowest
     });
@@ -94,111 +88,102 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
     );
 }
 
+/// The followers' disks are the bottleneck, because one machine cannot overload the nodes' CPUs
+/// without also overloading the clients.
 #[tokio::test(flavor = "multi_thread")]
-async fn sustained_overload_sheds_calls_and_keeps_queue_short() {
-    // The rate is low so that the disks are the bottleneck. If the CPUs were, calls would wait in
-    // the connection, before the node can shed them.
-    let fsync = Duration::from_millis(300);
-    let waiting = Box::pin(overload_with_slow_disks(320, fsync, "deadline_ms = 5000")).await;
-    // Without load shedding, the leader's queue would hold 896 calls of one identity.
-    assert!(
-        (32.0..256.0).contains(&waiting),
-        "the average queue length was {waiting}, which is outside the expected range"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement that prints latencies"]
-async fn measure_tenfold_overload() {
-    // Measure with load shedding, and then with the setting that disables it.
-    for limits in ["", "overload_wait_ms = 0"] {
-        println!("[limits] {limits}");
-        println!(
-            "{:.0} calls waited on average",
-            Box::pin(overload_with_slow_disks(
-                3_600,
-                Duration::from_millis(120),
-                limits
-            ))
-            .await
-        );
-    }
-}
-
-/// Only the final `MEASURED_PERIOD` of an open-loop run is measured.
-const MEASURED_PERIOD: Duration = Duration::from_secs(4);
-const OPEN_LOOP_DURATION: Duration = Duration::from_secs(10);
-
-/// Sends `rate` calls per second to a leader that decides about 45 in the time of one `fsync`,
-/// while another organization also makes calls. Returns the average number of waiting calls. By
-/// Little's law, that is the sum of the latencies divided by the length of the measured period.
-///
-/// The test lowers the cluster's capacity by slowing the followers' disks, because one machine
-/// cannot generate enough load to overload the cluster tenfold otherwise.
-async fn overload_with_slow_disks(rate: u32, fsync: Duration, limits: &str) -> f64 {
-    let cluster = Cluster::launch(3, &format!("[limits]\n{limits}\n"));
+async fn calls_that_wait_too_long_are_refused_without_a_proposal() {
+    let cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "1000.00");
     cluster.set_budget("org/globex", "1000.00");
     let leader = cluster.wait_for_leader();
-    let _slow = [1, 2].map(|next| Strace::delay_syncs(&cluster, (leader + next) % 3, fsync));
-    // Run three activities concurrently: another organization's calls, which never end; a light
-    // load followed by the flood; and one halt during the flood.
-    let others = async {
-        loop {
-            call_as_other_organization(&cluster, leader).await;
-        }
-    };
-    let halt = async {
-        tokio::time::sleep(OPEN_LOOP_DURATION - MEASURED_PERIOD).await;
-        println!("kill engage: {:?}", engage(&cluster, leader).await);
-    };
-    let baseline_then_flood = async {
-        let baseline = open_loop(&cluster, leader, 50).await;
-        assert!(
-            baseline.rejected.is_empty(),
-            "calls were rejected before the overload: {:?}",
-            baseline.rejected
+    let session = register(&cluster, leader, "agent", "bot-1", None).await;
+    let fsync = Duration::from_millis(400);
+    let slow = [1, 2].map(|next| Strace::delay_syncs(&cluster, (leader + next) % 3, fsync));
+    // An entry takes at most 256 calls, so 7.5 s are too short for all of them.
+    let channels = [(); 6].map(|()| cluster.pool_on(leader, "agent").channel());
+    let calls = (1..=6_000).zip(channels.iter().cycle()).map(|(number, channel)| {
+        let (mut client, call) = (
+            ShackleDaemonClient::new(channel.clone()),
+            search_call(&session, number),
         );
-        tokio::join!(open_loop(&cluster, leader, rate), halt).0
-    };
-    tokio::select! {
-        latencies = baseline_then_flood => latencies.decided.iter().sum::<Duration>().div_duration_f64(MEASURED_PERIOD),
-        never = others => never,
+        tokio::spawn(async move { client.pre_exec(call).await })
+    });
+    let flood = futures::future::try_join_all(calls);
+    let (results, _, _) = tokio::join!(
+        flood,
+        call_as_other_organization(&cluster, leader),
+        engage(&cluster, leader)
+    );
+    drop(slow);
+    let (decided, refused): (Vec<_>, Vec<_>) = results.unwrap().into_iter().partition(Result::is_ok);
+    assert!(
+        decided.len() > 300 && !refused.is_empty(),
+        "{} calls were decided",
+        decided.len()
+    );
+    for error in refused.iter().filter_map(|result| result.as_ref().err()) {
+        let error = RpcError::from_status(error);
+        assert!(error.is_limit_reached() && error.retry_after_ms > 0, "{error}");
+    }
+    let chain = cluster.export_audit_chain(leader);
+    let audited = chain
+        .iter()
+        .filter(|entry| entry["session_id"] == session && entry["kind"] == "verdict");
+    assert_eq!(audited.count(), decided.len());
+}
+
+/// Every halt check needs a follower's response, and these are delayed. A node that reported a later
+/// time than the start of its check would therefore make an ALLOW look impossibly recent.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_does_not_overstate_when_it_checked_the_kill_switch() {
+    const SEND_DELAY: Duration = Duration::from_millis(40);
+    let cluster = Cluster::launch(3, "");
+    cluster.set_budget("org/acme", "1000.00");
+    let leader = cluster.wait_for_leader();
+    let session = register(&cluster, leader, "agent", "bot-1", None).await;
+    let fsync = Duration::from_millis(550);
+    let _slow =
+        [1, 2].map(|next| Strace::delay_syncs_and_sends(&cluster, (leader + next) % 3, fsync, SEND_DELAY));
+    let unary = cluster
+        .client_on(leader, "agent")
+        .timeout(Duration::from_secs(20));
+    for (client, first) in [(unary.clone(), 1), (unary.multiplexed(), 5)] {
+        for number in first..first + 4 {
+            let started = Instant::now();
+            let verdict = client.pre_exec(search_call(&session, number)).await.unwrap();
+            let (elapsed, checked_after) =
+                (started.elapsed(), Duration::from_millis(verdict.checked_after_ms));
+            assert_eq!(verdict.verdict(), sp::Verdict::Allow);
+            assert!(
+                checked_after >= fsync && checked_after + SEND_DELAY <= elapsed,
+                "{checked_after:?} of {elapsed:?}"
+            );
+        }
     }
 }
 
-/// Sends `rate` calls per second on a fixed schedule without waiting for responses, which is called
-/// an open loop. Returns the latencies of the calls in the final `MEASURED_PERIOD`, each measured
-/// from its scheduled time.
-async fn open_loop(cluster: &Cluster, node: usize, rate: u32) -> Latencies {
-    let session = register(cluster, node, "agent", "bot-1", None).await;
-    let client = ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel());
-    let (started, mut calls) = (Instant::now(), Vec::new());
-    let times = (1..).map(|number| (number, Duration::from_secs(number) / rate));
-    for (number, offset) in times.take_while(|(_, offset)| *offset < OPEN_LOOP_DURATION) {
-        let (mut client, call, due) = (client.clone(), search_call(&session, number), started + offset);
-        tokio::time::sleep_until(due.into()).await;
-        let task = tokio::spawn(async move { (client.pre_exec(call).await, due.elapsed()) });
-        calls.extend((offset >= OPEN_LOOP_DURATION - MEASURED_PERIOD).then_some(task));
+/// The call needs longer than a node may be silent, so the client must see that its node responds.
+#[tokio::test(flavor = "multi_thread")]
+async fn client_stays_with_a_slow_node_and_leaves_a_frozen_one() {
+    let cluster = Cluster::launch(3, "");
+    cluster.set_budget("org/acme", "1000.00");
+    let session = register(&cluster, 0, "agent", "bot-1", None).await;
+    let client = Client::open(&cluster.endpoints(), &cluster.credentials("agent")).unwrap();
+    let leader = cluster.wait_for_leader();
+    let fsync = Duration::from_millis(550);
+    let slow = [1, 2].map(|next| Strace::delay_syncs(&cluster, (leader + next) % 3, fsync));
+    let calls = (1..=600).map(|number| client.pre_exec(search_call(&session, number)));
+    futures::future::try_join_all(calls).await.unwrap();
+    drop(slow);
+    let verdicts = |node| cluster.metric(node, "haltgate_verdicts_total").unwrap_or(0.0);
+    let used = Vec::from_iter((0..3).filter(|node| verdicts(*node) > 0.0));
+    assert_eq!(used.len(), 1, "the client should use one node");
+    for (node, number) in (0..3).zip(601..) {
+        signal(cluster.pid(node), "STOP");
+        client.pre_exec(search_call(&session, number)).await.unwrap();
+        signal(cluster.pid(node), "CONT");
+        cluster.wait_converged();
     }
-    let mut latencies = Latencies::default();
-    for call in calls {
-        match call.await.expect("the call task should not panic") {
-            (Ok(_), latency) => latencies.decided.push(latency),
-            (Err(status), latency) => {
-                assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
-                latencies.rejected.push(latency);
-            }
-        }
-    }
-    for (label, latencies) in [("decided", &latencies.decided), ("rejected", &latencies.rejected)] {
-        let percentiles = percentiles(latencies.iter().copied());
-        println!(
-            "{rate}/s for {MEASURED_PERIOD:?}: {} {label}; p50, p99, longest {percentiles:?}",
-            latencies.len()
-        );
-    }
-    latencies
 }
 
 /// The latencies of one caller's verdicts and rejections.

@@ -23,7 +23,7 @@ use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonC
 
 /// Starts one node with the smallest cache, and registers a session.
 async fn start_node() -> (Cluster, String) {
-    let limits = "[limits]\ndeadline_ms = 30000\ncache_mib = 16\noverload_wait_ms = 0\n";
+    let limits = "[limits]\ndeadline_ms = 30000\ncache_mib = 16\n";
     let cluster = Cluster::launch(1, limits);
     cluster.set_budget("org/acme", "1000.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;

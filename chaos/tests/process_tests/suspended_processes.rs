@@ -180,11 +180,11 @@ async fn no_read_is_stale_while_leadership_moves() {
 }
 
 /// Every request gets exactly one response, even if that stays unread beyond the request's deadline.
-/// A call that was shed or can no longer be revalidated gets an error that the client can retry.
+/// A call that waited too long or can no longer be revalidated gets an error that the client can retry.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_stream_reader_receives_every_response() {
     const CALLS: u64 = 2_000;
-    let cluster = Cluster::launch(3, "[limits]\nin_flight = 8192\ndeadline_ms = 1000\n");
+    let cluster = Cluster::launch(3, "[limits]\ndeadline_ms = 1000\n");
     cluster.set_budget("org/acme", "1000.00");
     let follower = (cluster.wait_for_leader() + 1) % 3;
     let session = grpc_requests::register(&cluster, follower, "agent", "bot-1", None).await;

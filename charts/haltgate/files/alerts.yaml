@@ -62,16 +62,15 @@ groups:
             Calls fail intermittently. Only {{ $value | humanizePercentage }} of the calls in the
             last day received a verdict.
           runbook_url: "{{ $externalURL }}/user/runbooks/no-verdicts.md"
-      # The SDKs abandon an attempt after 1 s. The latency alerts require more than one call per
-      # second, because with less traffic a single slow call would determine the 99th percentile.
+      # The latency alerts require more than one call per second, because with less traffic a
+      # single slow call would determine the percentile.
       - alert: HaltgateVerdictsTooLate
         expr: cluster:haltgate_verdict_seconds:p99_rate5m > 0.5 and cluster:haltgate_verdict_seconds:rate5m > 1
         for: 5m
         labels: {severity: page}
         annotations:
           summary: >-
-            The p99 verdict latency is {{ $value | humanizeDuration }}, and clients abandon an
-            attempt after 1 s.
+            The p99 verdict latency is {{ $value | humanizeDuration }}, so agents are delayed.
           runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
       - alert: HaltgateVerdictsSlow
         expr: cluster:haltgate_verdict_seconds:p99_rate5m > 0.025 and cluster:haltgate_verdict_seconds:rate5m > 1
@@ -81,6 +80,17 @@ groups:
           summary: >-
             The p99 verdict latency is {{ $value | humanizeDuration }}, which exceeds the objective
             of 25 ms.
+          runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
+      - alert: HaltgateRequestsQueued
+        expr: |
+          histogram_quantile(0.9, sum by (cluster, instance, le) (rate(haltgate_queue_wait_seconds_bucket[5m]))) > 1
+          and sum by (cluster, instance) (rate(haltgate_queue_wait_seconds_count[5m])) > 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            Node {{ $labels.instance }} is overloaded. The p90 wait in its queue is
+            {{ $value | humanizeDuration }}.
           runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
       # The proxies measure the round trip, so these alerts also detect a slow network or an
       # overloaded proxy. A proxy has less traffic than a cluster, so they require less traffic but

@@ -27,11 +27,6 @@ use crate::transport::Transport;
 /// The default time that a tool call waits for its verdict before it is denied locally. It covers a
 /// leader election and the time in which a fleet reconnects. Other RPCs have the same default.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The default time for one attempt to get a verdict. It limits the delay that a frozen node causes,
-/// and covers a new TLS connection between continents.
-const VERDICT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The default time for one attempt of any other RPC.
-const RPC_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout of all other RPCs, as a multiple of a verdict timeout that the application sets.
 const RPC_TIMEOUT_FACTOR: u32 = 10;
@@ -50,7 +45,8 @@ pub struct Client {
     pub(crate) rpc_timeout: Duration,
     /// Whether verdict requests and reports share streams.
     is_multiplexed: bool,
-    has_default_timeouts: bool,
+    /// The age above which an ALLOW is requested again.
+    verdict_age_max: Duration,
     retries_rate_limits: bool,
     /// The sessions of this client's credential.
     pub(crate) watch: Arc<SessionWatch>,
@@ -104,7 +100,7 @@ impl Client {
             authorization: None,
             deadline: VERDICT_TIMEOUT,
             rpc_timeout: VERDICT_TIMEOUT,
-            has_default_timeouts: true,
+            verdict_age_max: VERDICT_AGE_MAX,
             retries_rate_limits: true,
             watch: Arc::default(),
             is_multiplexed: false,
@@ -168,15 +164,14 @@ impl Client {
     /// Sets the timeout for obtaining a verdict or redeeming a ticket, including retries. All other
     /// RPCs get ten times this timeout.
     ///
-    /// By default, a verdict has 10 seconds, and is requested again if an attempt takes more than
-    /// 500 ms. Once a timeout is set, an attempt can use half of the remaining time, or all of it if
-    /// there is only one endpoint. A long timeout therefore accepts an older ALLOW.
+    /// By default, a verdict has 10 seconds, and an ALLOW is requested again if the node checked the
+    /// kill switch more than 500 ms earlier. If a timeout is set, that limit rises to a quarter of it.
     #[must_use]
     pub fn deadline(self, deadline: Duration) -> Self {
         Self {
             deadline,
             rpc_timeout: deadline.saturating_mul(RPC_TIMEOUT_FACTOR),
-            has_default_timeouts: false,
+            verdict_age_max: VERDICT_AGE_MAX.max(deadline / 4),
             ..self
         }
     }
@@ -185,10 +180,8 @@ impl Client {
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
         Self {
-            deadline: timeout,
             rpc_timeout: timeout,
-            has_default_timeouts: false,
-            ..self
+            ..self.deadline(timeout)
         }
     }
 
@@ -202,18 +195,12 @@ impl Client {
         }
     }
 
-    fn retry_policy(&self, rpc: Rpc, timeout: Duration) -> RetryPolicy {
-        let (attempt_max, age_max) = match rpc {
-            Rpc::PreExec | Rpc::Redeem if self.has_default_timeouts => {
-                (VERDICT_ATTEMPT_TIMEOUT, VERDICT_AGE_MAX)
-            }
-            _ if self.has_default_timeouts => (RPC_ATTEMPT_TIMEOUT, timeout),
-            _ => (timeout, timeout),
-        };
+    fn retry_policy(&self, timeout: Duration) -> RetryPolicy {
         RetryPolicy {
             timeout,
-            attempt_max,
-            age_max,
+            silence_max: timeout / 10 * 3,
+            waits_for_slow_node: true,
+            age_max: self.verdict_age_max,
             retries_rate_limits: self.retries_rate_limits,
         }
     }
@@ -286,11 +273,13 @@ impl Client {
     /// Sends a request with retries, and returns the response with its metadata.
     async fn send<M: Unary>(&self, message: &M, timeout: Duration) -> Result<Response<M::Reply>, Status> {
         let authorization = self.authorization.as_ref();
-        let policy = self.retry_policy(M::RPC, timeout);
-        // The `const` block ensures that `call_multiplexed` is compiled only for these two RPCs.
-        let mut response = if const { matches!(M::RPC, Rpc::PreExec | Rpc::PostExec) } && self.is_multiplexed
-        {
-            self.pool.call_multiplexed(authorization, message, policy).await?
+        let policy = self.retry_policy(timeout);
+        // The `const` block ensures that `call_frequent` is compiled only for these RPCs.
+        let mut response = if const { matches!(M::RPC, Rpc::PreExec | Rpc::PostExec | Rpc::Redeem) } {
+            let is_multiplexed = self.is_multiplexed && M::RPC != Rpc::Redeem;
+            self.pool
+                .call_frequent(authorization, message, policy, is_multiplexed)
+                .await?
         } else {
             self.pool.call_as(authorization, message, policy).await?
         };
@@ -363,11 +352,7 @@ impl Client {
     pub async fn subscribe<M: ServerStreaming>(&self, message: &M) -> Result<Streaming<M::Reply>, Status> {
         let authorization = self.authorization.as_ref();
         self.pool
-            .subscribe_as(
-                authorization,
-                message,
-                self.retry_policy(M::RPC, self.rpc_timeout),
-            )
+            .subscribe_as(authorization, message, self.retry_policy(self.rpc_timeout))
             .await
     }
 }

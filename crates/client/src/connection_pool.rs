@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, select_ok};
 use futures::stream::FuturesUnordered;
+use haltgate_protocol::agent::PROGRESS_INTERVAL;
 use haltgate_protocol::codec::{Bytes, BytesCodec, decode_response, encode};
 use haltgate_protocol::proto::haltgate::admin::v1::HaltsListRequest;
 use haltgate_protocol::rpc::{NOT_LEADER_HEADER, Rpc, ServerStreaming, Unary};
@@ -34,7 +35,7 @@ use tower::service_fn;
 use crate::bearer_token::Bearer;
 use crate::leader_search::{SearchSchedule, find_leader};
 use crate::multiplex::Streams;
-use crate::retry::{RetryPolicy, jitter, random};
+use crate::retry::{Liveness, RetryPolicy, age_of_allow, jitter, random};
 use crate::status::error_detail;
 use crate::tls::{Credentials, FileVersions, HANDSHAKE_DROPPED, OpenError};
 use crate::transport::{Stream, Transport};
@@ -53,17 +54,16 @@ const HANDSHAKE_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// The number of handshakes that such a retry starts at once. A flooded node is slow to drop each
 /// one, so too few consecutive attempts fit into a second.
 const PARALLEL_HANDSHAKES: usize = 16;
-/// Each attempt gets the remaining time divided by this number. That leaves time to try another
-/// node if one is frozen and never responds.
-const ATTEMPT_TIMEOUT_DIVISOR: u32 = 2;
-const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(50);
+/// The error for an ALLOW that a halt may have overtaken.
+const STALE_ALLOW: &str =
+    "the response arrived too late to be used; set a longer timeout for a distant cluster";
 /// The time that a stop command waits for one node before it is also sent to the next.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// How often the certificate files are checked for changes, and the minimum time between
 /// reconnections. Nodes reject requests on a connection whose certificate has expired.
 const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for establishing a connection, including the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The API key or token of a request, if it has one.
 pub(crate) type Authorization<'a> = Option<&'a Bearer>;
@@ -110,6 +110,7 @@ struct Connections {
 struct Connection {
     channel: Channel,
     streams: Arc<Streams>,
+    liveness: Arc<Liveness>,
 }
 
 /// One attempt to send a request to one node.
@@ -145,17 +146,20 @@ impl Attempt {
         })
     }
 
-    /// Sends the message on a stream if possible, and otherwise as a unary RPC.
-    async fn multiplexed<M: Unary>(self, message: &M) -> Result<Response<M::Reply>, Status> {
-        let Connection { channel, streams } = &self.connection;
+    /// Sends the message on a stream if that is wanted and possible, and otherwise as a unary RPC.
+    async fn send<M: Unary>(&self, message: &M, is_multiplexed: bool) -> Result<Response<M::Reply>, Status> {
+        let Connection { channel, streams, .. } = &self.connection;
         // Only a unary RPC has headers, in which unanswered calls are reported.
-        if self.unanswered.is_empty()
+        if is_multiplexed
+            && self.unanswered.is_empty()
             && let Some(result) = streams.call(&self.authorization, message, self.timeout).await
         {
             return result;
         }
         let response = self.unary(M::RPC, &encode(message)).await?;
-        streams.open(channel, &self.authorization);
+        if is_multiplexed {
+            streams.open(channel, &self.authorization);
+        }
         decode_response(response)
     }
 }
@@ -173,6 +177,7 @@ impl Connections {
             channel(endpoint, transport, has_stop_command).map(|channel| Connection {
                 channel,
                 streams: Arc::default(),
+                liveness: Arc::default(),
             })
         });
         Ok(Self {
@@ -392,14 +397,23 @@ impl Pool {
             .inspect_err(|status| self.unanswered.record_failure(M::RPC, status))
     }
 
-    /// Works like [`Pool::call_as`], but sends a PreExec or PostExec over a stream if possible.
-    pub(crate) async fn call_multiplexed<M: Unary>(
+    /// Works like [`Pool::call_as`] for the requests of a tool call. They can use a stream, and an
+    /// ALLOW that is too old is requested again.
+    pub(crate) async fn call_frequent<M: Unary>(
         &self,
         authorization: Authorization<'_>,
         message: &M,
         policy: RetryPolicy,
+        is_multiplexed: bool,
     ) -> Result<Response<M::Reply>, Status> {
-        let invoke = |attempt: Attempt| attempt.multiplexed(message);
+        let invoke = |attempt: Attempt| async move {
+            let started = Instant::now();
+            let response = attempt.send(message, is_multiplexed).await?;
+            match age_of_allow(response.get_ref(), started.elapsed()) {
+                Some(age) if age > policy.age_max => Err(Status::unavailable(STALE_ALLOW)),
+                Some(_) | None => Ok(response),
+            }
+        };
         let response = self.retry(None, authorization, policy, invoke).await;
         response
             .inspect(|response| self.follow_leader_hint(response))
@@ -550,7 +564,7 @@ impl Pool {
             Some(_) => STOP_BACKOFF_MAX,
             None => (policy.timeout / 10).clamp(STOP_BACKOFF_MAX, BACKOFF_MAX),
         };
-        let (mut failures, mut was_stale) = (0, false);
+        let (mut failures, mut was_stale, mut silence_max) = (0, false, policy.silence_max);
         // `first` is the node for the first attempt only. `pinned` is the node for all further
         // attempts, and is set once the assigned node has dropped a handshake.
         let (mut first, mut pinned, mut backoff) = (assigned, None, BACKOFF_INITIAL);
@@ -563,33 +577,38 @@ impl Pool {
             let node = chosen.unwrap_or_else(|| self.preferred.load(Ordering::Relaxed));
             let (opened, connection) = self.connection(node);
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let attempt_timeout = if self.endpoints.len() > 1 {
-                (remaining / ATTEMPT_TIMEOUT_DIVISOR)
-                    .max(ATTEMPT_TIMEOUT_MIN)
-                    .min(remaining)
-            } else {
-                remaining
+            // A limit that ends before the first probe cannot be extended.
+            let is_probed = policy.waits_for_slow_node && silence_max > PROGRESS_INTERVAL;
+            let has_alternative = self.endpoints.len() > 1;
+            let attempt_timeout = match has_alternative && !is_probed {
+                true => remaining.min(silence_max),
+                false => remaining,
             };
-            let attempt_timeout = attempt_timeout.min(policy.attempt_max);
             let started = Instant::now();
             let in_flight = invoke(Attempt {
-                connection,
+                connection: connection.clone(),
                 unanswered: Arc::clone(&self.unanswered),
                 authorization: header.clone(),
                 timeout: attempt_timeout,
             });
-            let status = match tokio::time::timeout(attempt_timeout, in_flight).await {
-                Ok(Ok(_)) if started.elapsed() > policy.age_max => {
+            let silence = connection.liveness.until_silent(&connection.channel, silence_max);
+            let result = tokio::select! {
+                biased;
+                result = tokio::time::timeout(attempt_timeout, in_flight) => result.map_err(drop),
+                () = silence, if has_alternative && is_probed => Err(()),
+            };
+            let has_timed_out = result.is_err() || started.elapsed() >= attempt_timeout;
+            let status = match result {
+                Ok(Err(status)) if status.message() == STALE_ALLOW => {
                     // The handshake may have taken the time, so the node gets a second attempt.
                     was_stale = !was_stale;
                     if was_stale && Instant::now() < deadline {
                         continue;
                     }
-                    Status::unavailable(
-                        "the response arrived too late to be used; set a longer timeout for a distant cluster",
-                    )
+                    status
                 }
                 Ok(Ok(response)) => {
+                    connection.liveness.record_response();
                     // Later requests should go to the node that responded.
                     if chosen.is_some() {
                         self.preferred.store(node, Ordering::Relaxed);
@@ -604,11 +623,20 @@ impl Pool {
                 Ok(Err(status)) if policy.retries_rate_limits && is_rate_limit(&status) => status,
                 Ok(Err(status)) if is_permanent(&status) => return Err(status),
                 Ok(Err(status)) => status,
-                Err(_elapsed) => Status::unavailable("request timed out"),
+                Err(()) => Status::unavailable("request timed out"),
             };
+            // A node reports a timeout slightly before it ends.
+            if started.elapsed() > silence_max / 2 {
+                silence_max = silence_max.saturating_mul(2);
+            }
             if let Some(bearer) = renewable.take_if(|_| status.code() == Code::Unauthenticated) {
                 header = Some(bearer.header(header.as_ref(), deadline).await?);
                 continue;
+            }
+            // An overloaded node refuses a request after a long wait. Another attempt would only add load.
+            let is_refusal = error_detail(&status).is_some_and(|error| error.retry_after_ms > 0);
+            if is_refusal && started.elapsed() > deadline.saturating_duration_since(Instant::now()) {
+                return Err(status);
             }
             failures += 1;
             let is_rate_limited = is_rate_limit(&status);
@@ -631,7 +659,7 @@ impl Pool {
                 None => {
                     let endpoint = self.endpoints.get(node).map_or("", String::as_str);
                     let status = Status::new(status.code(), format!("{endpoint}: {}", describe(&status)));
-                    if started.elapsed() < attempt_timeout {
+                    if !has_timed_out {
                         connection_error = Some(status.clone());
                     }
                     status

@@ -59,34 +59,28 @@ impl SearchSchedule {
 pub(crate) async fn find_leader(candidates: Vec<(usize, Channel)>) -> Option<usize> {
     let mut probes = FuturesUnordered::new();
     for (index, channel) in candidates {
-        probes.push(async move {
-            (
-                index,
-                tokio::time::timeout(PROBE_TIMEOUT, is_leader(channel)).await,
-            )
-        });
+        probes.push(async move { (index, tokio::time::timeout(PROBE_TIMEOUT, probe(channel)).await) });
     }
     while let Some((index, result)) = probes.next().await {
-        if result == Ok(true) {
+        if result == Ok(Some(true)) {
             return Some(index);
         }
     }
     None
 }
 
-async fn is_leader(channel: Channel) -> bool {
+/// Returns whether the node is the leader, or `None` if it did not respond.
+pub(crate) async fn probe(channel: Channel) -> Option<bool> {
     let mut grpc = Grpc::new(channel);
-    if grpc.ready().await.is_err() {
-        return false;
-    }
+    grpc.ready().await.ok()?;
     let (path, codec) = (
         PathAndQuery::from_static(PROBE_ROUTE),
         ProstCodec::<(), ()>::default(),
     );
     match grpc.unary(Request::new(()), path, codec).await {
-        Ok(response) => !response.metadata().contains_key(NOT_LEADER_HEADER),
+        Ok(response) => Some(!response.metadata().contains_key(NOT_LEADER_HEADER)),
         // An error without a detail comes from the connection or a load balancer.
-        Err(status) => error_detail(&status).is_some() && !status.metadata().contains_key(NOT_LEADER_HEADER),
+        Err(status) => error_detail(&status).map(|_| !status.metadata().contains_key(NOT_LEADER_HEADER)),
     }
 }
 

@@ -26,10 +26,8 @@ pub enum Unavailable {
         "the leader cannot process requests yet, because it has not received the current time from a majority of the voters; retry shortly"
     )]
     NoClock,
-    /// The proposal queue, or the caller's share of it, is full. The command was not proposed.
-    #[error(
-        "the cluster is overloaded: the queue of commands that wait to be replicated is full; retry shortly"
-    )]
+    /// The command found its queue full, or waited too long for its turn. It was not proposed.
+    #[error("the cluster is overloaded, and too many requests are waiting; retry later")]
     Overloaded,
     /// The command does not fit into a log entry and was not proposed.
     #[error("the command is too large{}", describe_size(*.bytes, *.max))]

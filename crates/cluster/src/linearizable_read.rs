@@ -42,6 +42,8 @@ pub(crate) struct ReadIndex {
     /// The leader's current log time, which is the cluster's clock (see `time`). The timestamp of
     /// the last entry cannot be used instead, because it may be very old on an idle cluster.
     pub now: Timestamp,
+    /// The halt epoch that the leader has applied.
+    pub halt_epoch: u64,
 }
 
 /// Performs linearizable reads.
@@ -82,17 +84,8 @@ impl LinearizableReader {
     /// Waits until this node has applied everything that was committed before the call, and returns
     /// the time at which to read.
     async fn catch_up(&self, timeout: Duration) -> Result<Timestamp, Unavailable> {
-        self.replica.health.check_in_service()?;
-        let deadline = Instant::now() + timeout;
         let waiting = async {
-            let read_point = loop {
-                match self.read_index().await {
-                    Ok(read_point) => break read_point,
-                    Err(Unavailable::NoQuorum) => return Err(Unavailable::NoQuorum),
-                    Err(unavailable) if self.replica.leadership.is_leaderless() => return Err(unavailable),
-                    Err(_) => tokio::time::sleep(READ_INDEX_RETRY_INTERVAL).await,
-                }
-            };
+            let (read_point, _) = self.retry_read_index().await?;
             if !injected_bug!(StaleRead) {
                 self.replica.reader.wait_applied(read_point.index).await;
             }
@@ -101,9 +94,37 @@ impl LinearizableReader {
                 false => read_point.now,
             })
         };
-        tokio::time::timeout_at(deadline, waiting)
-            .await
-            .unwrap_or(Err(Unavailable::Deadline))
+        let result = tokio::time::timeout(timeout, waiting).await;
+        result.unwrap_or(Err(Unavailable::Deadline))
+    }
+
+    /// Waits until this node has applied every halt that the leader had applied at the returned
+    /// time, which is after this call began. Unlike a read, this does not wait for other entries,
+    /// which a slow disk can delay.
+    pub async fn catch_up_with_halts(&self, timeout: Duration) -> Result<Instant, Unavailable> {
+        let waiting = async {
+            let (leader, requested_at) = self.retry_read_index().await?;
+            let mut progress = self.replica.reader.progress();
+            let applied = progress.wait_for(|local| local.halt_epoch >= leader.halt_epoch);
+            let result = applied.await.map(|_| requested_at);
+            result.map_err(Unavailable::storage)
+        };
+        let result = tokio::time::timeout(timeout, waiting).await;
+        result.unwrap_or(Err(Unavailable::Deadline))
+    }
+
+    /// Returns a read index, and the time at which the successful attempt to get it began.
+    async fn retry_read_index(&self) -> Result<(ReadIndex, Instant), Unavailable> {
+        self.replica.health.check_in_service()?;
+        loop {
+            let requested_at = Instant::now();
+            match self.read_index().await {
+                Ok(read_point) => return Ok((read_point, requested_at)),
+                Err(Unavailable::NoQuorum) => return Err(Unavailable::NoQuorum),
+                Err(unavailable) if self.replica.leadership.is_leaderless() => return Err(unavailable),
+                Err(_) => tokio::time::sleep(READ_INDEX_RETRY_INTERVAL).await,
+            }
+        }
     }
 
     /// Returns a read index that was requested after this call began.
@@ -159,8 +180,13 @@ impl LinearizableReader {
             Leader::Remote(..) | Leader::Unknown => return Err(Unavailable::NoLeader),
         }
         let confirmed = self.replica.raft.get_read_log_id(ReadPolicy::ReadIndex).await;
-        let (read, _applied) = confirmed.map_err(|_not_leader| Unavailable::NoLeader)?;
+        let (read, applied) = confirmed.map_err(|_not_leader| Unavailable::NoLeader)?;
+        // A new leader may not have applied the halts of its predecessor yet.
+        if applied.is_none_or(|applied| applied.committed_leader_id() != read.committed_leader_id()) {
+            self.replica.reader.wait_applied(read.index()).await;
+        }
         Ok(ReadIndex {
+            halt_epoch: self.replica.progress().halt_epoch,
             index: read.index(),
             now: self.clock.log_time().ok_or(Unavailable::NoClock)?,
         })
@@ -195,6 +221,7 @@ impl LinearizableReader {
         }
         Ok(ReadIndex {
             index: response.index,
+            halt_epoch: response.halt_epoch,
             now: Timestamp::from_nanos(response.now_ns),
         })
     }

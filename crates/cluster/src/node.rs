@@ -89,6 +89,15 @@ impl Node {
         self.0.reads.read(timeout, read)
     }
 
+    /// Waits until this node has applied every halt that was in force at the returned time, which
+    /// is after this call began.
+    ///
+    /// # Errors
+    /// Fails if no quorum has confirmed the leader within `timeout`.
+    pub async fn catch_up_with_halts(&self, timeout: Duration) -> Result<std::time::Instant, Unavailable> {
+        Ok(self.0.reads.catch_up_with_halts(timeout).await?.into_std())
+    }
+
     /// Returns a reader for the locally applied state, which may lag behind the leader's.
     pub fn reader(&self) -> &StateReader {
         &self.0.replica.reader

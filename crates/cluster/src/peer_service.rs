@@ -297,6 +297,7 @@ impl Peer for PeerService {
             Ok(point) => peer::ReadIndexResponse {
                 index: point.index,
                 now_ns: point.now.nanos(),
+                halt_epoch: point.halt_epoch,
                 unavailable: 0,
             },
             Err(unavailable) => peer::ReadIndexResponse {

@@ -9,6 +9,5 @@ pub(crate) mod encoded_command;
 pub(crate) mod forward_queue;
 pub(crate) mod forward_stream;
 pub(crate) mod queue;
-pub(crate) mod round_robin;
 pub(crate) mod submit;
 pub(crate) mod trace;

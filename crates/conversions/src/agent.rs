@@ -612,6 +612,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         audit_sequence: reply.position.sequence,
         request_id: String::new(),
         approval_expires_at_ns: 0,
+        checked_after_ms: 0,
         shadow_mode: match reply.shadow_owner {
             None => proto::ShadowMode::Unspecified,
             Some(Owner::Organization) => proto::ShadowMode::Organization,

@@ -35,8 +35,7 @@ const VISITOR_APPROVER: &str = "org/acme/approver/you";
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
 const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The configuration, with paths that are relative to the temporary directory. Load shedding uses
-/// real time, so it would slow down the creation of the history.
+/// The configuration, with paths that are relative to the temporary directory.
 const SETTINGS: &str = r#"
 node = { id = 1, data_dir = "data", min_free_disk_mib = 128 }
 listen.socket = "agent.sock"
@@ -46,7 +45,6 @@ guard.audit.record_arguments = "all"
 log.level = "error,openraft=off"
 
 [limits]
-overload_wait_ms = 0
 cache_mib = 64
 "#;
 

@@ -7,7 +7,9 @@
 mod listener;
 mod open_files;
 mod quota;
+mod round_robin;
 
 pub use listener::LimitedListener;
 pub use open_files::raise_file_limit;
 pub use quota::{Permit, QuotaKey, QuotaPool};
+pub use round_robin::RoundRobinQueue;

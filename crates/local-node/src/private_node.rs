@@ -64,8 +64,7 @@ const PROXY_RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// The only variable that overrides the configuration. It selects the calls that are recorded.
 const RECORDING_VARIABLE: &str = "HALTGATE_GUARD_AUDIT_RECORD_ARGUMENTS";
 
-/// The configuration, with paths that are relative to the temporary directory. Load shedding is
-/// disabled, because the only client has no other node to try.
+/// The configuration, with paths that are relative to the temporary directory.
 const SETTINGS: &str = r#"
 node = { id = 1, data_dir = "data", min_free_disk_mib = 128 }
 listen.socket = "agent.sock"
@@ -82,7 +81,6 @@ bootstrap = true
 allow_unbudgeted_organizations = true
 
 [limits]
-overload_wait_ms = 0
 cache_mib = 64
 "#;
 

@@ -20,9 +20,12 @@ pub const RENEWED_HOLDS_MAX: usize = 256;
 /// The most sessions in one list of a `WatchControl` or `UpdateWatch` request. Two such lists fit in
 /// a message of the default size.
 pub const WATCHED_SESSIONS_MAX: usize = 10_000;
-/// The longest time from a request to a verdict that a client with default settings uses. It allows
-/// for a round trip between continents. Engaging a halt waits longer than this for a hung node.
+/// The age above which a client with default settings discards an ALLOW. The age is the duration of
+/// the attempt minus the response's `checked_after_ms`. The limit allows for a round trip between
+/// continents. Engaging a halt waits longer than this for a hung node.
 pub const VERDICT_AGE_MAX: std::time::Duration = std::time::Duration::from_millis(500);
+/// How often a client with a pending request learns that its node is still responding.
+pub const PROGRESS_INTERVAL: std::time::Duration = std::time::Duration::from_millis(1_500);
 
 /// Checks the size of a call's parameters.
 ///

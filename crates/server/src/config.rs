@@ -220,13 +220,9 @@ section! { "limits" LimitsSection
     /// The PreExec requests per second for one session on this node, or 0 for no limit. SP/1.0
     /// suggests 1,000. There is none by default, because many workers can share a session.
     calls_per_second_per_session: u32 = 0;
-    /// The maximum number of agent requests in flight on this node. Admin requests are exempt. The
-    /// default is twice the size of the leader's queue, so that the queue applies backpressure
-    /// first.
-    in_flight: usize = 2_048;
-    /// The time in milliseconds that a unary PreExec may wait during sustained overload, or 0 to
-    /// disable load shedding. The default is well below the 500 ms after which agents retry.
-    overload_wait_ms: u64 = 100;
+    /// The maximum number of agent requests in flight on this node, including those that wait for
+    /// their turn. Each 4 KiB of a request count as one more. Admin requests are exempt.
+    in_flight: usize = 16_384;
     /// The maximum number of client connections on all ports together, and of open response
     /// streams. The default bounds their memory. The limit on open files can allow fewer connections.
     connections: usize = 20_000;
@@ -236,9 +232,9 @@ section! { "limits" LimitsSection
     /// The disk space in MiB for recorded arguments. A tenth of the disk is a further limit. Zero
     /// makes this node store none.
     recorded_arguments_mib: u32 = 512;
-    /// The deadline in milliseconds of a request whose client sets none. The default is longer than
-    /// a leader election.
-    deadline_ms: u64 = 2_000;
+    /// The deadline in milliseconds of a request whose client sets none. The default equals the
+    /// timeout of the SDKs.
+    deadline_ms: u64 = 10_000;
 }
 
 section! { "audit" AuditSection

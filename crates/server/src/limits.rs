@@ -7,17 +7,15 @@
 //! - `request_body` and `response_body` bound the memory that slow senders and slow readers can
 //!   occupy.
 //! - `fair_scheduler` shares CPU time between tenants.
-//! - `handshake_pacer` slows down the new connections of a fleet that waits for CPU time.
-//! - `load_shed` rejects calls early when the cluster is persistently overloaded.
+//! - `entrance` makes agents' requests wait while the node is overloaded.
 //!
 //! Limits apply per node. A request that exceeds one fails with an error, so it never results in an
 //! ALLOW.
 
 pub(crate) mod admin_rate;
 pub(crate) mod connections;
+pub(crate) mod entrance;
 pub(crate) mod fair_scheduler;
-pub(crate) mod handshake_pacer;
-pub(crate) mod load_shed;
 pub(crate) mod pools;
 pub(crate) mod request_body;
 pub(crate) mod response_body;

@@ -11,4 +11,5 @@ pub(crate) mod connection;
 pub(crate) mod drain_on_drop;
 pub(crate) mod handshake_limit;
 pub(crate) mod listener;
+pub(crate) mod progress;
 pub(crate) mod unix;

@@ -15,6 +15,7 @@ pub(crate) mod rate_limits;
 pub(crate) mod subscribers;
 mod tightening;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
@@ -41,8 +42,7 @@ use crate::auth::revocation::RevocationChecker;
 use crate::config::Config;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::connections::ConnectionTable;
-use crate::limits::fair_scheduler;
-use crate::limits::load_shed::InFlightGuard;
+use crate::limits::entrance::{Entrance, Slot};
 use crate::limits::pools::Pools;
 use crate::limits::token_bucket::BoundedSet;
 use crate::state::cluster_access::{ClusterAccess, log_index, storage_error};
@@ -62,6 +62,9 @@ const USAGE_QUERIES_MAX: usize = 4;
 /// The number of users whose activity is read at once. It leaves usage queries and searches free
 /// for operators, however many members open their account page.
 const ACCOUNT_QUERIES_MAX: usize = 2;
+/// A request that has waited longer than this is authenticated again, because its credential may have
+/// been revoked meanwhile.
+const AUTHENTICATION_AGE_MAX: Duration = Duration::from_millis(10);
 
 /// The components of a running node that request handlers use.
 pub struct ServerState {
@@ -73,6 +76,7 @@ pub struct ServerState {
     pub protected: Protected,
     pub admission: Admission,
     pub limits: RateLimits,
+    entrance: Entrance,
     pub disk_share: DiskShare,
     pub cluster: ClusterAccess,
     pub(crate) subscribers: Arc<Subscribers>,
@@ -117,7 +121,8 @@ impl ServerState {
             election_min_ms: config.timing.election_min_ms,
         };
         Self {
-            limits: RateLimits::new(&config.limits, &pools, Arc::clone(&metrics)),
+            limits: RateLimits::new(&config.limits, Arc::clone(&metrics)),
+            entrance: Entrance::new(),
             admission: Admission {
                 node: node.clone(),
                 metrics: Arc::clone(&metrics),
@@ -168,13 +173,61 @@ impl ServerState {
         caller: Option<&Arc<Caller>>,
         rpc: Rpc,
         timeout: Duration,
+        bytes: usize,
     ) -> Result<RequestContext, RpcError> {
-        let ctx = self.admission.admit(caller, rpc, timeout)?;
+        let ctx = self.admission.admit(caller, rpc, timeout, bytes)?;
         // A node whose data is inconsistent with the cluster may only report its status.
         if !matches!(rpc, Rpc::ClusterStatus | Rpc::ClusterMembers) {
             self.cluster.check_in_service()?;
         }
         Ok(ctx)
+    }
+
+    /// Runs the handler of an admitted request when it is that request's turn.
+    ///
+    /// Agents wait for as long as their node responds, so their requests fail if the node has applied
+    /// no log entry for a third of the deadline. The node may be cut off, or stuck on its disk.
+    pub async fn serve<T>(
+        &self,
+        ctx: &RequestContext,
+        handler: impl Future<Output = Result<T, RpcError>>,
+    ) -> Result<T, RpcError> {
+        if !ctx.rpc.is_agent_rpc() {
+            return handler.await;
+        }
+        let mut serving = pin!(async {
+            let _slot = self.enter(ctx).await?;
+            handler.await
+        });
+        let default_deadline = Duration::from_millis(self.config.limits.deadline_ms);
+        let stall_timeout = ctx.time_left().max(default_deadline) / 3;
+        let (mut applied, mut applied_at) = (self.node.progress().applied_index, ctx.arrived);
+        loop {
+            if let Ok(result) = tokio::time::timeout(stall_timeout / 8, &mut serving).await {
+                return result;
+            }
+            let latest = self.node.progress().applied_index;
+            if latest > applied {
+                (applied, applied_at) = (latest, Instant::now());
+            } else if applied_at.elapsed() >= stall_timeout {
+                return Err(self.cluster.unavailable(&Unavailable::Deadline));
+            }
+        }
+    }
+
+    /// Waits at the entrance for up to three quarters of the request's time.
+    async fn enter(&self, ctx: &RequestContext) -> Result<Option<Slot<'_>>, RpcError> {
+        let Some(queue) = self.entrance.queue_for(ctx.rpc) else {
+            return Ok(None);
+        };
+        let slot = queue.enter(&ctx.caller.quota_key, ctx.time_left() / 4 * 3).await;
+        let waited = ctx.arrived.elapsed();
+        self.metrics.queue_wait_seconds.observe(waited.as_secs_f64());
+        if waited > AUTHENTICATION_AGE_MAX {
+            self.admission.authenticate(&ctx.caller)?;
+        }
+        let overloaded = || self.cluster.unavailable(&Unavailable::Overloaded);
+        slot.map(Some).ok_or_else(overloaded)
     }
 
     /// Checks that the session exists and belongs to the caller. The state machine also checks this,
@@ -199,20 +252,6 @@ impl ServerState {
         self.admission.check_may_act_on(ctx, id, &session)?;
         self.session_owners.insert(key);
         Ok(())
-    }
-
-    /// Applies load shedding to a request, and returns the guard that counts it as in flight.
-    ///
-    /// # Errors
-    /// Fails if the caller's organization is overloaded.
-    pub fn admit_or_shed(&self, ctx: &RequestContext) -> Result<InFlightGuard<'_>, RpcError> {
-        let (organization, identity) = (ctx.identity.organization(), ctx.caller.quota_key.name());
-        let waiting_tasks = fair_scheduler::waiting_tasks(&identity);
-        let admitted = self
-            .limits
-            .shedder
-            .enter(organization, identity, waiting_tasks, Instant::now());
-        admitted.ok_or_else(|| self.cluster.unavailable(&Unavailable::Overloaded))
     }
 
     /// Checks the caller's access to the command's target, the rate limits and the disk share, and

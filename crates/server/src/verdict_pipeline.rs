@@ -7,4 +7,5 @@
 //! A verdict is ALLOW, DENY or HITL (human approval is required), and PreExec is the RPC with which
 //! an agent requests one.
 
+pub(crate) mod halt_check;
 pub(crate) mod pre_exec;

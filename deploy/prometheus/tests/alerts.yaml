@@ -96,6 +96,27 @@ tests:
       - {series: 'haltgate_verdict_seconds_count{cluster="quick"}', values: 0+70x45}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateVerdictsSlow",alertstate="firing"})', eval_time: 45m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  # `good` has a p90 just below 1 s. `idle` also waits, but it has only 50 requests per minute.
+  - name: HaltgateRequestsQueued
+    interval: 1m
+    input_series:
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="0.5",cluster="bad"}', values: 0+0x15}
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="1",cluster="bad"}', values: 0+62x15}
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="2.5",cluster="bad"}', values: 0+70x15}
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="+Inf",cluster="bad"}', values: 0+70x15}
+      - {series: 'haltgate_queue_wait_seconds_count{cluster="bad"}', values: 0+70x15}
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="0.5",cluster="good"}', values: 0+0x15}
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="1",cluster="good"}', values: 0+64x15}
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="2.5",cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="+Inf",cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_queue_wait_seconds_count{cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="0.5",cluster="idle"}', values: 0+0x15}
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="1",cluster="idle"}', values: 0+1x15}
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="2.5",cluster="idle"}', values: 0+50x15}
+      - {series: 'haltgate_queue_wait_seconds_bucket{le="+Inf",cluster="idle"}', values: 0+50x15}
+      - {series: 'haltgate_queue_wait_seconds_count{cluster="idle"}', values: 0+50x15}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateRequestsQueued",alertstate="firing"})', eval_time: 15m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # `bad` has eight calls per minute. `idle` is also slow, but it has only four.
   - name: HaltgateModelProxySlow
     interval: 1m

@@ -166,7 +166,9 @@ class AsyncHaltgate:
                 route.demote(connection.address)
 
         try:
-            response = await connection.exchange(attempt.request, attempt.time_to_respond())
+            response = await connection.exchange(
+                attempt.request, attempt.time_to_respond(), attempt.deadline
+            )
         except asyncio.CancelledError:
             connection.close()
             raise
@@ -373,20 +375,21 @@ class _AsyncConnection:
             self.close()
             raise
 
-    async def exchange(self, request: Request, timeout: float) -> Response:
-        """Sends a request and waits for the complete response. A timeout closes the connection."""
-        timer = asyncio.get_running_loop().call_later(timeout, self.close)
-        try:
-            self._writer.write(self.http.encode(request))
-            while not self.http.receive(await self._reader.read(65536)):
-                pass
-        except RetryableError:
-            if asyncio.get_running_loop().time() >= timer.when():
-                raise TimeoutError from None
-            raise
-        finally:
-            timer.cancel()
-        return self.http.take_response()
+    async def exchange(self, request: Request, timeout: float, deadline: float) -> Response:
+        """Like `Connection.exchange`. A timeout closes the connection."""
+        loop = asyncio.get_running_loop()
+        self._writer.write(self.http.encode(request))
+        while True:
+            timer = loop.call_later(self.http.time_left(timeout, deadline), self.close)
+            try:
+                if self.http.receive(await self._reader.read(65536)):
+                    return self.http.take_response()
+            except RetryableError:
+                if loop.time() >= timer.when():
+                    raise TimeoutError from None
+                raise
+            finally:
+                timer.cancel()
 
     def close(self) -> None:
         self._writer.transport.abort()

@@ -69,9 +69,10 @@ class Haltgate(Transport):
             ca: The path of the PEM certificate of the CA that issued the nodes' certificates. The
                 default is the system's trust store.
             timeout: The time limit for obtaining a verdict, in seconds, including retries on other
-                nodes. The default is 10 seconds, and a verdict may be 0.5 seconds old. If it is set,
-                each attempt waits for a response for a quarter of this time. A longer
-                timeout accepts an older ALLOW from a stalled node, which delays the kill switch.
+                nodes. The default is 10 seconds. The client waits for a slow node, but leaves one
+                that is silent for 30% of this time. An ALLOW may be 0.5 seconds old, counted from
+                the node's last check of the kill switch. If `timeout` is set, it may be as old as
+                a quarter of the timeout, so a longer timeout can delay the kill switch.
             journal: A directory in which to store unsent reports. After a crash, the next client
                 that uses the directory sends them. This option is not available on Windows.
 

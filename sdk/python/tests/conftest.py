@@ -39,7 +39,7 @@ def node(tmp_path: Path) -> Iterator[FakeNode]:
 
 @pytest.fixture
 def client(node: FakeNode) -> Iterator[Haltgate]:
-    # Each attempt gets a quarter of the timeout, so this allows two seconds on slow CI machines.
+    # A verdict may be as old as a quarter of the timeout, which is enough for slow CI machines.
     with Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as client:
         yield client
 

@@ -8,7 +8,7 @@ import json
 import socket
 import ssl
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,8 +29,8 @@ class ReceivedRequest(NamedTuple):
 
 
 # A handler returns the raw bytes of the response. Empty bytes close the connection, and None leaves
-# the request unanswered.
-Handler = Callable[[ReceivedRequest], bytes | None]
+# the request unanswered. The parts of an iterator are sent one by one.
+Handler = Callable[[ReceivedRequest], bytes | Iterator[bytes] | None]
 
 
 def http_response(
@@ -196,6 +196,10 @@ class FakeNode:
                     response = self._respond(
                         ReceivedRequest(method, path, headers, fields, attempt)
                     )
+                    if isinstance(response, Iterator):
+                        for part in response:
+                            connection.sendall(part)
+                        continue
                     if response is None:
                         # Block until the client gives up and closes the connection.
                         file.read(1)
@@ -217,7 +221,7 @@ class FakeNode:
                 while len(self.events) <= sent and not self._is_stopped:
                     self._events_changed.wait()
 
-    def _respond(self, request: ReceivedRequest) -> bytes | None:
+    def _respond(self, request: ReceivedRequest) -> bytes | Iterator[bytes] | None:
         if request.path.endswith("/calls") or request.path.startswith("/v1/approvals"):
             self.calls.append(request)
             return self.handler(request)

@@ -89,15 +89,6 @@ def test_variable_forbids_local_mode_and_yields_to_a_delegated_key(
             assert client.session().ask("a", {}).message == f"Bearer {key or 'old'}"
 
 
-def test_pods_of_one_service_account_share_a_fleet_label(issuer: MockIssuer) -> None:
-    def digest(uid: str) -> str:
-        claims: dict[str, Any] = {"kubernetes.io": {"serviceaccount": {"uid": uid}}}
-        return ApiKey(issuer.token(**claims), None).fleet_digest()
-
-    first, second, other = map(digest, "aab")
-    assert first == second != other
-
-
 def test_stream_approval_and_report_survive_a_late_rotation(issuer: MockIssuer, file: Path) -> None:
     with ThreadPoolExecutor() as threads, IssuerCluster(issuer) as cluster, ExitStack() as stack:
         cluster.set_issuer("kubernetes", issuer.workload_settings())

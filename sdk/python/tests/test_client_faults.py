@@ -26,13 +26,11 @@ from haltgate._transport.watcher import Watcher
 
 
 @pytest.mark.usefixtures("clock")
-def test_response_older_than_the_attempt_timeout_is_discarded() -> None:
-    # `send` is a generator that yields an `Attempt` to send, or a delay before a retry. Each
-    # attempt may take a quarter of the timeout, so 0.3 seconds is too late and 0.2 seconds is not.
-    steps = Cluster("https://node", timeout=1).send(Request("POST", "/"), lambda body: body)
+def test_allow_older_than_a_quarter_of_the_timeout_is_requested_again() -> None:
+    # `send` is a generator that yields an `Attempt` to send, or a delay before a retry.
+    steps = Cluster("https://node", timeout=1).send(Request("POST", "/calls"), dict)
     assert isinstance(next(steps), Attempt)
-    assert isinstance(steps.send(Response(200, "application/json", b"{}", elapsed=0.3)), float)
-    assert isinstance(next(steps), Attempt)
+    assert isinstance(steps.send(Response(200, "application/json", b"{}", elapsed=0.3)), Attempt)
     with pytest.raises(StopIteration):
         steps.send(Response(200, "application/json", b"{}", elapsed=0.2))
 
@@ -56,7 +54,7 @@ def test_attempt_after_a_timeout_waits_longer_but_accepts_no_older_allow() -> No
     next(steps)
     steps.throw(TimeoutError())
     attempt = next(steps)
-    assert isinstance(attempt, Attempt) and attempt.response_timeout == 2
+    assert isinstance(attempt, Attempt) and attempt.time_to_respond() == 6
     late = Response(200, "application/json", b'{"verdict": "ALLOW"}', elapsed=0.6)
     assert isinstance(steps.send(late), Attempt)
     with pytest.raises(StopIteration):
@@ -77,19 +75,6 @@ def test_retries_try_every_node_and_then_honor_retry_after_with_jitter() -> None
         orders.add(order)
         waits.add(pause)
     assert (len(orders), len(waits)) == (6, 200)
-
-
-def test_full_queue_keeps_the_client_on_its_node_for_half_of_the_timeout(clock: Mock) -> None:
-    problem = b'{"code": "DAEMON_UNAVAILABLE", "detail": "reached the limit `queue`: retry"}'
-    steps = Cluster("https://a,https://b,https://c", None).send(Request("POST", "/"), dict)
-    first = next(steps)
-    for seconds, stays in (0, True), (4.9, True), (5.1, False):
-        clock.return_value = seconds
-        pause = steps.send(Response(503, "application/problem+json", problem))
-        retry = next(steps)
-        assert isinstance(first, Attempt) and isinstance(retry, Attempt)
-        assert (retry.endpoint == first.endpoint) == stays
-        assert isinstance(pause, float) and (pause > 1) == stays
 
 
 @pytest.mark.parametrize(

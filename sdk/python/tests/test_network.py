@@ -141,7 +141,7 @@ def test_unreachable_proxy_is_named_and_not_bypassed(
 
 
 @both_clients
-def test_handshake_has_the_fleet_label(
+def test_handshake_asks_for_interim_responses(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, is_async: bool
 ) -> None:
     hellos: list[bytes] = []
@@ -154,7 +154,7 @@ def test_handshake_has_the_fleet_label(
     monkeypatch.setattr(node, "_serve", record_hello)
     assert is_allowed(node.url, node.ca, is_async, timeout=60)
     # Each protocol follows its length.
-    assert any(b"\x08http/1.1\x11haltgate-c543f820" in hello for hello in hellos)
+    assert any(b"\x08http/1.1\x11haltgate-progress" in hello for hello in hellos)
 
 
 def test_replaced_ca_is_loaded(node: FakeNode, tmp_path: Path) -> None:

@@ -207,9 +207,7 @@ def test_many_waiting_calls_ask_rarely_and_oldest_first(monkeypatch: pytest.Monk
 
 def test_time_in_the_queue_of_the_client_is_not_an_outage(clock: Any) -> None:
     cluster = client_logic.Cluster("unix:///node", None)
-    response = Response._make([None] * len(Response._fields))._replace(
-        status=200, content_type="application/json", body=b"{}", elapsed=0, loop_delay=0
-    )
+    response = Response(200, "application/json", b"{}")
     requests = [cluster.send(Request("GET", "/"), dict) for _ in range(60)]
     steps = [next(request) for request in requests]
     # The node answers one request per second, so the last one waits far longer than the timeout.

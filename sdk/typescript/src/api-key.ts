@@ -32,12 +32,6 @@ export class ApiKey {
     const isDue = Number(claims(rejected)?.exp) * 1000 < Date.now() + CLOCK_SKEW_MS;
     return isDue || rejected !== this.current();
   }
-
-  /** Returns the text that the clients of one fleet have in common. */
-  fleetSecret(): string {
-    // Each pod has its own token. Other tenants could guess the account's name, but not its UID.
-    return String(claims(this.#text)?.["kubernetes.io"]?.serviceaccount?.uid || this.#text);
-  }
 }
 
 function read(file: string): string {
@@ -49,13 +43,8 @@ function validate(text: string, name: string): string {
   throw new TypeError(`invalid ${name}: expected printable ASCII characters without spaces`);
 }
 
-interface Claims {
-  exp?: unknown;
-  "kubernetes.io"?: { serviceaccount?: { uid?: unknown } };
-}
-
 /** Returns the unverified claims of a token, if it is a JWT. */
-function claims(token: string): Claims | undefined {
+function claims(token: string): { exp?: unknown } | undefined {
   try {
     return JSON.parse(Buffer.from(token.split(".")[1] ?? "", "base64url").toString());
   } catch {

@@ -336,7 +336,7 @@ export class Channel {
       .filter(({ tries, timer, isRepeated }) => tries <= 1 && !timer && !isRepeated);
     if (fresh.length > 0) {
       const tried = Promise.all(fresh.map((report) => report.tried));
-      await resolvesWithin(tried, this.transport.responseTimeoutMs);
+      await resolvesWithin(tried, this.transport.reportWaitMs);
     }
     // An unknown outcome can block the next call. If the cluster refuses it, its hold expires.
     for (const report of this.#unknownReports) {

@@ -19,9 +19,10 @@ export interface HaltgateOptions {
   fetch?: typeof globalThis.fetch | undefined;
   /**
    * The time limit for obtaining a verdict, including retries on other nodes. The default is 10
-   * seconds, and a verdict may be 500 ms old. If it is set, each attempt waits for a response for
-   * a quarter of this time. A longer timeout accepts an older ALLOW from a stalled node, which
-   * delays the kill switch.
+   * seconds. The client waits for a slow node, but leaves one that is silent for 30% of this time.
+   * An ALLOW may be 500 ms old, counted from the node's last check of the kill switch. If this
+   * option is set, it may be as old as a quarter of the timeout, so a longer timeout can delay the
+   * kill switch.
    */
   timeoutMs?: number | undefined;
 }

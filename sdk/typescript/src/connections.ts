@@ -11,7 +11,6 @@
 
 import "./before-undici.js";
 
-import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { isIP, type Socket } from "node:net";
 import { resolve } from "node:path";
@@ -26,6 +25,10 @@ import { warn } from "./errors.js";
 const MAX_CONNECTIONS = 32;
 const HANDSHAKE_TIMEOUT_MS = 10_000;
 const RELOAD_INTERVAL_MS = 1000;
+// A node closes a connection that has been idle for 60 seconds.
+const MAX_IDLE_MS = 55_000;
+// A node sends `102 Processing` only if the client offers the second protocol.
+const ALPN_PROTOCOLS = ["http/1.1", "haltgate-progress"];
 
 /**
  * Matches a certificate name that has a SPIFFE ID other than a node's. The same CA issues
@@ -61,8 +64,6 @@ export class Connections {
   readonly endpoints: Endpoint[];
   readonly hasCustomFetch: boolean;
   apiKey: ApiKey | undefined;
-  /** The ALPN protocols, which include the fleet label that docs/reference/http.md defines. */
-  readonly #protocols: string[];
   /** The current contents of the certificate files. */
   pem: Record<string, string>;
   readonly sources: [name: string, pathOrPem: string][] = [];
@@ -86,8 +87,6 @@ export class Connections {
     } else if (this.endpoints.some((endpoint) => endpoint.socketPath)) {
       throw new TypeError("a unix:// endpoint requires apiKey, because it does not use TLS");
     }
-    const hash = createHash("sha256").update(this.apiKey?.fleetSecret() ?? String(Math.random()));
-    this.#protocols = ["http/1.1", `haltgate-${hash.digest("hex").slice(0, 8)}`];
     for (const [name, source] of Object.entries({
       ca: options.ca,
       cert,
@@ -107,8 +106,17 @@ export class Connections {
     return apiKey ? { ...headers, authorization: `Bearer ${apiKey}` } : headers;
   }
 
-  /** Sends a request once. `onSend` is called when a connection is ready for it. */
-  fetch(endpoint: Endpoint, request: HttpRequest, signal: AbortSignal, onSend = () => {}) {
+  /**
+   * Sends a request once. `onSend` is called when a connection is ready for it, and `onInterim` for
+   * each 1xx response, except on Bun or with a custom `fetch`.
+   */
+  fetch(
+    endpoint: Endpoint,
+    request: HttpRequest,
+    signal: AbortSignal,
+    onSend = () => {},
+    onInterim = () => {},
+  ) {
     const headers = { ...this.headers(request.apiKey), ...request.headers };
     if (request.id) headers["idempotency-key"] = request.id;
     const { method, body } = request;
@@ -135,6 +143,11 @@ export class Connections {
           if (!signal.aborted) onSend();
           start?.(controller, context);
         };
+        const respond = handler.onResponseStart?.bind(handler);
+        handler.onResponseStart = (controller, status, ...rest) => {
+          if (status >= 200) respond?.(controller, status, ...rest);
+          else if (!signal.aborted) onInterim();
+        };
         return dispatch(options, handler);
       });
     }
@@ -151,13 +164,14 @@ export class Connections {
     const name = `${isLong} ${url}`;
     let pool = this.#pools.get(name);
     if (!pool) {
-      const secure = { ...this.#tlsOptions(), ALPNProtocols: this.#protocols };
+      const secure = { ...this.#tlsOptions(), ALPNProtocols: ALPN_PROTOCOLS };
       const factory = (origin: string | URL, options: Pool.Options) => {
         const connect = withoutKeepingAlive(
           typeof options.connect === "function" ? options.connect : buildConnector({ socketPath }),
         );
         return new Pool(origin, {
           connections: isLong ? null : MAX_CONNECTIONS,
+          keepAliveTimeout: MAX_IDLE_MS,
           connect: socketPath ? connect : withTls(connect, secure),
         });
       };

@@ -13,10 +13,15 @@ const NOT_LEADER_HEADER = "haltgate-not-leader";
 // that has recorded them repeats the header.
 const UNANSWERED_HEADER = "haltgate-unanswered-calls";
 const MAX_UNANSWERED_CALLS = 100;
+// The time from a request's arrival to the node's latest check of the kill switch.
+const CHECKED_AFTER_HEADER = "haltgate-checked-after-ms";
 // The default limits. A request outlasts an election and a fleet's reconnection.
 const TIMEOUT_MS = 10_000;
-const RESPONSE_TIMEOUT_MS = 1000;
+const REPORT_WAIT_MS = 1000;
 const MAX_BACKOFF_MS = 1000;
+// An attempt fails if the node is silent for this share of the timeout. A node that is only slow
+// sends an interim response every 1.5 seconds.
+const SILENCE_SHARE = 0.3;
 // `kill engage` waits longer than this for a hung node, so that its pending ALLOWs are discarded.
 const MAX_VERDICT_AGE_MS = 500;
 // A search for the leader starts after this many responses from followers within this time. Quieter
@@ -63,12 +68,15 @@ export class Transport {
   /** The proxy inside the private node. */
   nodeProxy: { url: string; directory?: string } | undefined;
   readonly timeoutMs: number;
-  readonly responseTimeoutMs: number;
+  /** The time for which a call waits for earlier reports. */
+  readonly reportWaitMs: number;
   readonly #maxVerdictAgeMs: number;
   /** The index of the endpoint that all requests use until it fails or the leader is found. */
   #current: number;
   /** The clients of a failed node must not all move to the same one. */
   readonly #direction = Math.random() < 0.5 ? 1 : -1;
+  /** The time of the latest interim or final response. */
+  #heardAt = -Infinity;
   #leaderHints = 0;
   #hintWindowEnd = 0;
   #nextSearchAt = 0;
@@ -79,8 +87,8 @@ export class Transport {
     timeoutMs?: number,
   ) {
     this.timeoutMs = timeoutMs ?? TIMEOUT_MS;
-    this.responseTimeoutMs = timeoutMs ? timeoutMs / 4 : RESPONSE_TIMEOUT_MS;
-    this.#maxVerdictAgeMs = timeoutMs ? this.responseTimeoutMs : MAX_VERDICT_AGE_MS;
+    this.reportWaitMs = timeoutMs ? timeoutMs / 4 : REPORT_WAIT_MS;
+    this.#maxVerdictAgeMs = timeoutMs ? timeoutMs / 4 : MAX_VERDICT_AGE_MS;
     this.#current = Math.floor(Math.random() * connections.endpoints.length);
   }
 
@@ -102,7 +110,7 @@ export class Transport {
     let deadline = performance.now() + this.timeoutMs + (request.longPollMs ?? 0);
     let backoff = 5;
     let failureCount = 0;
-    let responseMs = this.responseTimeoutMs;
+    let silenceMs = this.timeoutMs * SILENCE_SHARE;
     let isExtended = false;
     let wasStale = false;
     // A specific problem is kept across attempts, because the last one may simply time out.
@@ -112,10 +120,10 @@ export class Transport {
       signal?.throwIfAborted();
       const index = this.#current;
       const endpoint = endpoints[index]!;
-      const clock = { expiresAt: deadline };
+      const clock = { sentAt: performance.now(), expiresAt: deadline };
       let failure;
       try {
-        const result = parse(await this.#attempt(endpoint, request, deadline, responseMs, clock));
+        const result = parse(await this.#attempt(endpoint, request, deadline, silenceMs, clock));
         counts.answered++;
         return result;
       } catch (error) {
@@ -126,9 +134,16 @@ export class Transport {
       if (failure instanceof Denied || failure === rateLimit) counts.answered++;
       if (failure instanceof Denied) throw failure;
       const problem = describe(failure);
+      const now = performance.now();
+      // An attempt that outlasts its timer shows that the event loop was blocked. The node is not
+      // at fault, so the request gets its time again, but only once.
+      if (!isExtended && now - clock.expiresAt > this.timeoutMs / 10) {
+        deadline = now + this.timeoutMs + (request.longPollMs ?? 0);
+        isExtended = true;
+      }
       // Asking the same node once more costs less than connecting to another.
       wasStale = problem === STALE && !wasStale;
-      if (wasStale) continue;
+      if (wasStale && now < deadline) continue;
       if (this.isPrivate && /ECONNREFUSED|ENOENT/.test(problem)) {
         throw unavailable("daemon_unavailable", "the private node has exited; restart the program");
       }
@@ -136,27 +151,23 @@ export class Transport {
         const hint = problem.includes("certificate") ? CERTIFICATE_HINT : "";
         detail = `the request to ${endpoint.url} failed: ${problem}${hint}`;
       }
-      // An attempt that outlasts its timer shows that the event loop was blocked. The node is not
-      // at fault, so the request gets its time again, but only once.
-      if (!isExtended && performance.now() - clock.expiresAt > this.timeoutMs / 10) {
-        deadline = performance.now() + this.timeoutMs + (request.longPollMs ?? 0);
-        isExtended = true;
-      }
-      // The other nodes are usually just as busy, so stay for the first half of the timeout.
-      const isEarly = deadline - performance.now() > this.timeoutMs / 2;
-      const mustStay = isEarly && problem.includes("reached the limit `queue`");
+      // An overloaded node refuses a request after a long time in its queue. Another attempt would
+      // not finish either, and connecting to another node would only add load.
+      const retryAfterMs = failure instanceof Retryable ? failure.retryAfterMs : 0;
+      const isOverloaded = retryAfterMs > 0 && now - clock.sentAt > deadline - now;
       // Move to the next endpoint, unless a concurrent request has already done so.
-      if (this.#current === index && !mustStay) this.#current = this.nextIndex(index);
+      if (this.#current === index && !isOverloaded && failure !== rateLimit) {
+        this.#current = this.nextIndex(index);
+      }
       // Each timeout costs a slow node a new handshake, so later attempts get more time.
-      if (problem === TIMED_OUT) responseMs *= 2;
+      if (problem === TIMED_OUT) silenceMs *= 2;
       // A node's outage says nothing about the others, so each is tried before any long wait.
       const mustWait = ++failureCount >= endpoints.length || failure === rateLimit;
-      let retryAfter = mustWait && failure instanceof Retryable ? failure.retryAfterMs : 0;
+      const retryAfter = mustWait ? retryAfterMs : 0;
       const maxBackoff = Math.min(this.timeoutMs / 10, MAX_BACKOFF_MS);
-      if (mustStay) retryAfter = Math.max(retryAfter, maxBackoff);
       backoff = Math.min(Math.max(backoff * 2, retryAfter), maxBackoff);
       const pause = retryAfter + (backoff * (1 + Math.random())) / 2;
-      if (performance.now() + pause >= deadline) {
+      if (isOverloaded || now + pause >= deadline) {
         if (request.path === "/v1/sessions" || request.path.endsWith("/calls")) this.#unanswered++;
         if (rateLimit) throw unavailable("RATE_LIMITED", rateLimit.message);
         throw unavailable("daemon_unavailable", detail);
@@ -165,28 +176,35 @@ export class Transport {
     }
   }
 
-  /** Sends a request once. It keeps the time at which it gives up in `clock`. */
+  /** Sends a request once. It keeps the times at which it sends and gives up in `clock`. */
   async #attempt(
     endpoint: Endpoint,
     request: Request,
     deadline: number,
-    responseMs: number,
-    clock: { expiresAt: number },
+    silenceMs: number,
+    clock: { sentAt: number; expiresAt: number },
   ): Promise<JsonObject> {
     const controller = new AbortController();
     const abort = () => controller.abort(new Error(TIMED_OUT));
     const aborted = new Promise<never>((_, reject) => {
       controller.signal.addEventListener("abort", () => reject(controller.signal.reason));
     });
+    // A private node or a sidecar sends no interim responses, and has no alternative, so it gets
+    // all of the remaining time. The timer still runs, because it detects a blocked event loop.
+    const isLocal = this.connections.endpoints.length === 1 && endpoint.socketPath;
+    // While a request waits for a free connection, other responses show that the node is alive.
+    let isSent = false;
+    const isAlive = () => !isSent && performance.now() - this.#heardAt < silenceMs;
+    const expire = () =>
+      (isLocal || isAlive()) && performance.now() < deadline ? allow(silenceMs) : abort();
     let timer: NodeJS.Timeout | undefined;
-    const allow = (ms: number) => {
+    const allow = (ms: number): void => {
       clock.expiresAt = Math.min(deadline, performance.now() + ms);
       clearTimeout(timer);
-      timer = setTimeout(abort, Math.max(1, clock.expiresAt - performance.now()));
+      timer = setTimeout(expire, Math.max(1, clock.expiresAt - performance.now()));
       if (request.isBackground) timer.unref();
     };
-    allow(2 * responseMs);
-    let sentAt = performance.now();
+    allow(silenceMs);
     let unreported = request.longPollMs ? 0 : Math.min(this.#unanswered, MAX_UNANSWERED_CALLS);
     this.#unanswered -= unreported;
     const { apiKey } = this.connections;
@@ -196,26 +214,32 @@ export class Transport {
       apiKey: sentKey,
       headers: { [UNANSWERED_HEADER]: String(unreported) },
     };
+    const restartTimer = () => allow(silenceMs + (request.longPollMs ?? 0));
+    const onSend = () => {
+      if (request.counts) request.counts.sent++;
+      [isSent, clock.sentAt] = [true, performance.now()];
+      restartTimer();
+    };
+    const onInterim = () => {
+      this.#heardAt = performance.now();
+      restartTimer();
+    };
     const exchange = async () => {
-      const response = await this.connections.fetch(endpoint, outgoing, controller.signal, () => {
-        if (request.counts) request.counts.sent++;
-        sentAt = performance.now();
-        allow(responseMs + (request.longPollMs ?? 0));
-      });
+      const { signal } = controller;
+      const response = await this.connections.fetch(endpoint, outgoing, signal, onSend, onInterim);
+      this.#heardAt = performance.now();
       return [response, await readText(response)] as const;
     };
     request.signal?.addEventListener("abort", abort);
     try {
       const [response, text] = await Promise.race([exchange(), aborted]);
       if (response.headers.has(UNANSWERED_HEADER)) unreported = 0;
-      // A timer cannot fire while the process is suspended or busy, but the response still ages.
-      if (performance.now() > clock.expiresAt) throw new Error(TIMED_OUT);
       if (response.headers.has(NOT_LEADER_HEADER)) this.#searchForLeader();
       const hasOutdatedKey = response.status === 401 && apiKey?.isOutdated(sentKey!);
       const body = parseResponse(response, text, hasOutdatedKey);
       const isVerdict = /\/(calls|redeem)$/.test(request.path);
       const canStartTool = isVerdict && body.verdict !== "DENY" && body.verdict !== "HITL";
-      if (canStartTool && performance.now() - sentAt > this.#maxVerdictAgeMs)
+      if (canStartTool && ageMs(response, clock.sentAt) > this.#maxVerdictAgeMs)
         throw new Error(STALE);
       return body;
     } finally {
@@ -282,6 +306,13 @@ export function sessionPath(id: string): string {
 /** Returns the media type of a response, without its parameters. */
 export function contentType(response: Response): string {
   return (response.headers.get("content-type") ?? "").split(";")[0]!.trim().toLowerCase();
+}
+
+/** Returns an upper bound on the time since the node last checked the kill switch. */
+function ageMs(response: Response, sentAt: number): number {
+  const elapsed = performance.now() - sentAt;
+  const header = response.headers.get(CHECKED_AFTER_HEADER) ?? "";
+  return /^\d+$/.test(header) && Number(header) <= elapsed ? elapsed - Number(header) : elapsed;
 }
 
 async function readText(response: Response): Promise<string> {

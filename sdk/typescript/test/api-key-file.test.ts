@@ -79,8 +79,3 @@ test("the variable forbids local mode, and yields to a delegated key", async (t)
   process.env.HALTGATE_API_KEY = "hg_child";
   assert.equal(header(), "Bearer hg_child");
 });
-
-test("the fleet of a pod is its ServiceAccount", () => {
-  const token = jwt({ "kubernetes.io": { serviceaccount: { uid: "a" } } });
-  assert.equal(new ApiKey(token).fleetSecret(), "a");
-});

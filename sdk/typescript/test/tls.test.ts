@@ -77,14 +77,14 @@ async function useProxy(t: TestContext) {
 }
 
 for (const route of ["direct", "proxied"]) {
-  test(`a ${route} handshake has the server name and the fleet label`, async (t) => {
+  test(`a ${route} handshake has the server name and asks for interim responses`, async (t) => {
     const tunnels = route === "proxied" ? await useProxy(t) : undefined;
     const { node, ca, port, hellos } = await serve(t, "node/1");
     const client = node.client({ endpoints: `https://localhost:${port}`, ca });
     await client.session().call("pay", {}, () => {});
     assert.deepEqual(hellos[0], {
       servername: "localhost",
-      protocols: ["http/1.1", "haltgate-c543f820"],
+      protocols: ["http/1.1", "haltgate-progress"],
     });
     if (tunnels) assert.deepEqual([...tunnels], [`localhost:${port}`]);
   });

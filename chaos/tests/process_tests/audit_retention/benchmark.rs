@@ -33,7 +33,6 @@ log_mib = 128
 [limits]
 cache_mib = 32
 recorded_arguments_mib = 0
-overload_wait_ms = 0
 ";
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
+use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::{Client, Credentials, TokenFile};
 use haltgate_decision::identity::Identity;
 use haltgate_local_node::dev_node::client_credentials;
@@ -14,8 +14,6 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::args;
 
-/// The timeout of a request to the cluster, including its retries. It covers a leader election.
-const PROXY_RPC_TIMEOUT: Duration = Duration::from_secs(5);
 const CERTIFICATE_HINT: &str = "issue one with `haltgate access pki issue org/ORG/proxy/NAME --dir CA_DIR --name llm-proxy`, \
     or for `cluster/proxy/NAME` to serve several organizations, and pass it with `--cert` and `--key`";
 
@@ -38,7 +36,7 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
         return Err(CliError::usage("the proxy needs the URL and the CA file of a cluster").with_hint(hint));
     }
     let client = connect(&args, &mut config)?
-        .timeout(PROXY_RPC_TIMEOUT)
+        .timeout(AGENT_RPC_TIMEOUT)
         .report_rate_limits();
     start_logging()?;
     config.open_files = haltgate_limits::raise_file_limit();

@@ -43,17 +43,15 @@ const MAX_CALLS_PER_ORGANIZATION: usize = 32;
 /// The maximum number of entries in flight: one being synced, one being replicated and one waiting.
 /// An urgent command waits only for these.
 const MAX_IN_FLIGHT: usize = 3;
-/// After applying an entry, the leader waits for more calls before it proposes the next one. This
-/// linger delay is the time that the entry took to apply, multiplied by this factor. A busier
-/// leader therefore writes fewer and larger entries.
-const LINGER_FACTOR: u32 = 4;
-/// The maximum linger delay.
+/// After an entry, the leader waits for more calls for as long as that entry took, up to this limit.
+/// A busy leader therefore writes fewer and larger entries.
 const MAX_LINGER: Duration = Duration::from_millis(5);
-/// There is no delay after an entry with fewer commands than this, so light traffic is not slowed.
-const LINGER_MIN_COMMANDS: usize = 8;
-/// The capacity of the call queue in commands. The leader decides about this many in 250 ms, well
-/// within an agent's attempt. A full queue rejects calls immediately.
-const CALL_QUEUE_COMMANDS: usize = 1_024;
+/// There is no delay after an entry with fewer commands than this. One agent's call and its report
+/// of the previous call are therefore not slowed.
+const LINGER_MIN_COMMANDS: usize = 3;
+/// The capacity of the call queue in commands. It is more than the nodes of a cluster work on at a
+/// time, so calls normally wait at their entrances instead of being rejected here.
+const CALL_QUEUE_COMMANDS: usize = 4_096;
 /// The capacity of the call queue in bytes, expressed as a multiple of the maximum size of a log
 /// entry.
 const CALL_QUEUE_ENTRIES: usize = 32;
@@ -169,7 +167,7 @@ impl Batcher {
     ///
     /// Each log entry has a fixed processing cost, so it is more efficient to put many calls into
     /// one entry. This task therefore lets new calls accumulate while an entry is in flight and
-    /// during the linger delay (see `LINGER_FACTOR`). Urgent commands, and commands that did not
+    /// during the linger delay (see `MAX_LINGER`). Urgent commands, and commands that did not
     /// fit into the previous entry, do not wait.
     pub async fn run(mut self) {
         let mut in_flight = FuturesUnordered::new();
@@ -231,10 +229,11 @@ impl Batcher {
         };
         let raft = self.replica.raft.clone();
         Some(async move {
+            let proposed_at = Instant::now();
             match raft.client_write(payload).await {
                 Ok(response) => {
                     spans.end(response.data.applied_in);
-                    let delay = linger(responders.len(), response.data.applied_in);
+                    let delay = linger(responders.len(), proposed_at.elapsed());
                     respond_all(responders, response.data.replies);
                     delay.map(|delay| Instant::now() + delay)
                 }
@@ -280,12 +279,19 @@ impl Batcher {
     }
 }
 
-/// Returns the linger delay after an entry that had `commands` commands and took `applied_in` to
-/// apply. Returns `None` if the entry was small or full, or if the delay is below the timer's
-/// resolution of 1 ms.
-fn linger(commands: usize, applied_in: Duration) -> Option<Duration> {
-    let delay = applied_in.saturating_mul(LINGER_FACTOR).min(MAX_LINGER);
-    let is_partial = (LINGER_MIN_COMMANDS..MAX_BATCH_COMMANDS).contains(&commands);
+/// Returns the linger delay after an entry that had `commands` commands and took `duration` to
+/// commit and apply. Returns `None` if the entry was small or full, or if the delay is below the
+/// timer's resolution of 1 ms.
+fn linger(commands: usize, duration: Duration) -> Option<Duration> {
+    static TUNE: std::sync::LazyLock<(usize, Duration)> = std::sync::LazyLock::new(|| {
+        (
+            std::env::var("TUNE_MIN").map_or(LINGER_MIN_COMMANDS, |v| v.parse().unwrap_or(1)),
+            std::env::var("TUNE_LINGER")
+                .map_or(MAX_LINGER, |v| Duration::from_millis(v.parse().unwrap_or(1))),
+        )
+    });
+    let delay = duration.min(TUNE.1);
+    let is_partial = (TUNE.0..MAX_BATCH_COMMANDS).contains(&commands);
     (is_partial && delay >= Duration::from_millis(1)).then_some(delay)
 }
 
@@ -330,21 +336,21 @@ mod tests {
 
     #[test]
     fn only_a_busy_leader_lingers_and_the_delay_is_capped() {
-        // Columns: commands in the last entry, its apply time in µs, expected delay in µs.
+        // Columns: commands in the last entry, its duration in µs, expected delay in µs.
         let rows = [
             (1, 9_000, None),
-            (7, 900, None),
-            (8, 200, None),
-            (8, 500, Some(2_000)),
+            (2, 9_000, None),
+            (3, 900, None),
+            (3, 2_000, Some(2_000)),
             (200, 90_000, Some(5_000)),
             (256, 9_000, None),
         ];
-        for (commands, applied_in, expected) in rows {
-            let delay = super::linger(commands, Duration::from_micros(applied_in));
+        for (commands, duration, expected) in rows {
+            let delay = super::linger(commands, Duration::from_micros(duration));
             assert_eq!(
                 delay,
                 expected.map(Duration::from_micros),
-                "{commands}, {applied_in}"
+                "{commands}, {duration}"
             );
         }
     }

@@ -19,7 +19,7 @@ use crate::transport::connection::PeerConnection;
 pub(crate) const MAX_CALLS_PER_MESSAGE: usize = 256;
 /// Larger commands are forwarded in separate requests, so that a full batch fits into one message.
 const MAX_CALL_BYTES: usize = 16 << 10;
-/// The capacity of the queue, which is more than the leader's queue accepts.
+/// The capacity of the queue, which equals that of the leader's queue.
 const MAX_QUEUED_CALLS: usize = 4_096;
 
 /// The sending side of the queue. It contains `None` while there is no stream to the leader.

@@ -2,21 +2,17 @@
 //!
 //! The capacity is measured in bytes and shared fairly among senders through a [`QuotaPool`].
 //! Commands leave the queue in round-robin order by organization.
-//!
-//! The queue of calls holds about a quarter of a second of work, so that a queued call is
-//! answered before its attempt times out.
 
 use std::sync::Arc;
 
 use haltgate_decision::OrganizationId;
-use haltgate_limits::{Permit, QuotaKey, QuotaPool};
+use haltgate_limits::{Permit, QuotaKey, QuotaPool, RoundRobinQueue};
 use haltgate_state_machine::Reply;
 use opentelemetry::Context;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::Unavailable;
 use crate::proposal::encoded_command::EncodedCommand;
-use crate::proposal::round_robin::RoundRobinQueue;
 use crate::proposal::trace;
 
 /// The channel on which a command's result is returned to its caller.
@@ -58,7 +54,7 @@ pub(crate) fn queue(max_bytes: usize, max_commands: usize) -> (Queue, QueueRecei
         capacity: QuotaPool::new("queue", max_bytes),
         min_charge: max_bytes.checked_div(max_commands).unwrap_or(max_bytes),
     };
-    let ready = RoundRobinQueue::new();
+    let ready = RoundRobinQueue::default();
     (queue, QueueReceiver { incoming, ready })
 }
 

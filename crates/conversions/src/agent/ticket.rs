@@ -80,5 +80,6 @@ pub fn redeem_response(reply: &Redeemed) -> proto::RedeemResponse {
         log_index: reply.position.log_index,
         halt_epoch: reply.position.halt_epoch,
         audit_sequence: reply.position.sequence,
+        checked_after_ms: 0,
     }
 }

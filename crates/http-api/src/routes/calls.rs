@@ -354,6 +354,8 @@ pub struct Decision {
     /// The caller's next step: run the call, wait or deny it.
     #[serde(skip)]
     pub step: Step,
+    #[serde(skip)]
+    checked_after_ms: u64,
     /// A human-readable explanation. Its wording may change.
     pub message: String,
     /// The text to give to the model instead of the tool's result. It is null if the verdict is
@@ -427,13 +429,14 @@ pub async fn decide_call(
     client: CallerClient,
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
-) -> Result<Json<Decision>, Problem> {
+) -> Result<Checked<Decision>, Problem> {
     call.check_kind()?;
     let request_id = client.required_request_id()?;
     let wait = wait.duration()?;
     let session = sessions::find_or_open(&client, call.take_session_fields()).await?;
     let request = call.into_request(session, request_id);
-    Ok(Json(decide(&client, wait, request).await?))
+    let decision = decide(&client, wait, request).await?;
+    Ok(checked(decision.checked_after_ms, decision))
 }
 
 /// Decide a tool call or model call in an existing session
@@ -448,11 +451,19 @@ pub async fn decide_session_call(
     client: CallerClient,
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
-) -> Result<Json<Decision>, Problem> {
+) -> Result<Checked<Decision>, Problem> {
     call.check_kind()?;
     reject_session_fields(&call.take_session_fields())?;
     let request = call.into_request(session, client.required_request_id()?);
-    Ok(Json(decide(&client, wait.duration()?, request).await?))
+    let decision = decide(&client, wait.duration()?, request).await?;
+    Ok(checked(decision.checked_after_ms, decision))
+}
+
+/// A response that can let a tool run. Its header says when the node last checked the kill switch.
+pub type Checked<T> = ([(&'static str, u64); 1], Json<T>);
+
+pub const fn checked<T>(checked_after_ms: u64, body: T) -> Checked<T> {
+    ([("haltgate-checked-after-ms", checked_after_ms)], Json(body))
 }
 
 /// Sends a PreExec request. If the verdict is HITL, it waits up to `wait` for the approver's
@@ -601,6 +612,7 @@ fn to_decision(
         verdict: verdict.as_str_name(),
         model_message: model_message(&response, &approval),
         step,
+        checked_after_ms: response.checked_after_ms,
         reason: response.reason,
         reason_class: class.trim_start_matches("REASON_CLASS_").to_lowercase(),
         message: response.human_readable_reason,

@@ -10,6 +10,7 @@ use utoipa::ToSchema;
 use crate::extract::json::Body;
 use crate::json_types::non_empty;
 use crate::problem_details::{Problem, ProblemDetails};
+use crate::routes::calls::{Checked, checked};
 use crate::rpc_client::CallerClient;
 
 /// A ticket from an ALLOW decision.
@@ -49,17 +50,18 @@ pub struct Redeemable {
 pub async fn redeem_ticket(
     client: CallerClient,
     Body(ticket): Body<Ticket>,
-) -> Result<Json<Redeemed>, Problem> {
+) -> Result<Checked<Redeemed>, Problem> {
     let redeem = proto::RedeemRequest {
         authorization: decode(&ticket)?,
         request_id: client.required_request_id()?,
     };
     let response = client.call(redeem).await?;
-    Ok(Json(Redeemed {
+    let body = Redeemed {
         redeemed: response.redeemed,
         replayed: response.replayed,
         reason: non_empty(response.reason),
-    }))
+    };
+    Ok(checked(response.checked_after_ms, body))
 }
 
 /// Verify a ticket

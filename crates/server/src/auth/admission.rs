@@ -28,6 +28,10 @@ use crate::limits::connections::ConnectionTable;
 use crate::limits::pools::Pools;
 use crate::telemetry::metrics::Metrics;
 
+/// A request counts once against `limits.in_flight`, and once more for each part of this size. Its
+/// parsed form can be 16 times as large, so the default limit allows for 1 GiB.
+const BYTES_PER_PERMIT: usize = 4 << 10;
+
 /// An admitted request. Only [`Admission`] can create one, so a handler that takes it cannot run
 /// without authorization.
 #[derive(Debug, Clone)]
@@ -139,12 +143,14 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Authorizes a request and, for an agent RPC, acquires an in-flight permit.
+    /// Authorizes a request and, for an agent RPC, acquires the in-flight permit for a message of
+    /// `bytes` bytes.
     pub fn admit(
         &self,
         caller: Option<&Arc<Caller>>,
         rpc: Rpc,
         timeout: Duration,
+        bytes: usize,
     ) -> Result<RequestContext, RpcError> {
         let missing = || self.unauthenticated("certificate", "the connection has no client certificate");
         let caller = caller.ok_or_else(missing)?;
@@ -153,11 +159,12 @@ impl Admission {
         // exhaust the pool. Event streams count only as streams, so a fleet that reopens them after
         // a failover does not displace its own calls.
         if rpc.is_agent_rpc() && rpc != Rpc::WatchControl {
+            let amount = (1 + bytes / BYTES_PER_PERMIT).min(self.in_flight.capacity());
             let permit = match rpc {
                 Rpc::PostExec => self
                     .in_flight
-                    .try_acquire(&caller.quota_key.clone().reserved(), 1),
-                _ => self.in_flight.try_acquire(&caller.quota_key, 1),
+                    .try_acquire(&caller.quota_key.clone().reserved(), amount),
+                _ => self.in_flight.try_acquire(&caller.quota_key, amount),
             };
             ctx.permit = Some(Arc::new(permit.ok_or_else(|| self.in_flight.refusal())?));
         }

@@ -93,13 +93,17 @@ haltgate_protocol::rpcs!(dispatch_table);
 impl IncomingRpc {
     fn unary(self, handler: Handler<Bytes, Bytes>) -> ResponseFuture {
         let Self { state, rpc, request } = self;
-        let service = service_fn(move |request| admit_and_handle(Arc::clone(&state), rpc, request, handler));
+        let service = service_fn(move |request| {
+            admit_and_handle(Arc::clone(&state), rpc, request, Bytes::len, handler)
+        });
         Box::pin(async move { size_limited_server(BytesCodec, rpc).unary(service, request).await })
     }
 
     fn server_streaming(self, handler: Handler<Bytes, ResponseStream<Bytes>>) -> ResponseFuture {
         let Self { state, rpc, request } = self;
-        let service = service_fn(move |request| admit_and_handle(Arc::clone(&state), rpc, request, handler));
+        let service = service_fn(move |request| {
+            admit_and_handle(Arc::clone(&state), rpc, request, Bytes::len, handler)
+        });
         let mut grpc = size_limited_server(BytesCodec, rpc);
         Box::pin(async move { grpc.server_streaming(service, request).await })
     }
@@ -110,7 +114,8 @@ impl IncomingRpc {
         R: prost::Message + 'static,
     {
         let Self { state, rpc, request } = self;
-        let service = service_fn(move |request| admit_and_handle(Arc::clone(&state), rpc, request, handler));
+        let service =
+            service_fn(move |request| admit_and_handle(Arc::clone(&state), rpc, request, |_| 0, handler));
         Box::pin(async move {
             size_limited_server(ProstCodec::default(), rpc)
                 .streaming(service, request)
@@ -124,12 +129,18 @@ async fn admit_and_handle<M, R>(
     state: Arc<ServerState>,
     rpc: Rpc,
     request: Request<M>,
+    size_of: fn(&M) -> usize,
     handler: Handler<M, R>,
 ) -> Result<Response<R>, Status> {
     let to_status = |failure| state.cluster.status(failure);
     let timeout = request_timeout(request.metadata(), state.config.limits.deadline_ms);
     let ctx = state
-        .admit(request.extensions().get(), rpc, timeout)
+        .admit(
+            request.extensions().get(),
+            rpc,
+            timeout,
+            size_of(request.get_ref()),
+        )
         .map_err(to_status)?;
     let admission = &state.admission;
     let permit = match rpc.is_unary() {
@@ -141,9 +152,8 @@ async fn admit_and_handle<M, R>(
                 .map_err(to_status)?,
         ),
     };
-    let mut response = handler(&state, &ctx, request.into_inner())
-        .await
-        .map_err(to_status)?;
+    let handling = handler(&state, &ctx, request.into_inner());
+    let mut response = state.serve(&ctx, handling).await.map_err(to_status)?;
     // The middleware moves the permit into the response body, which holds it until it is sent.
     response.extensions_mut().insert(permit);
     Ok(response)

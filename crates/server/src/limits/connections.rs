@@ -22,7 +22,6 @@ use prometheus::IntGauge;
 use tokio::sync::Notify;
 
 use crate::identity::caller::Caller;
-use crate::limits::handshake_pacer::HandshakePacer;
 use crate::limits::pools::Pools;
 
 /// The file descriptors that are not available for client connections. About 1,600 are for the
@@ -41,7 +40,6 @@ const RETRY_AFTER_MS: u64 = 1_000;
 /// The open connections of the client ports, or those of the peer port.
 #[derive(Debug)]
 pub struct ConnectionTable {
-    pub pacer: HandshakePacer,
     max: usize,
     /// The part of `max` that is left for evicted connections that have not closed yet.
     margin: usize,
@@ -76,7 +74,6 @@ impl ConnectionTable {
 
     fn new(max: usize, margin: usize, [agents, users, cluster]: [Arc<QuotaPool>; 3]) -> Arc<Self> {
         Arc::new(Self {
-            pacer: HandshakePacer::default(),
             max,
             margin,
             agents,
@@ -176,10 +173,6 @@ pub struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
-    pub fn table(&self) -> &ConnectionTable {
-        &self.file.0
-    }
-
     /// Counts a provisional connection for an authenticated caller.
     ///
     /// # Errors

@@ -15,7 +15,7 @@
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use futures::task::AtomicWaker;
@@ -43,25 +43,10 @@ pub struct FairQueues {
 
 #[derive(Debug, Default)]
 struct QueueMap {
-    /// The semaphore and the backlog of each identity and organization, by name.
-    queues: HashMap<Arc<str>, (Arc<Semaphore>, Arc<Backlog>)>,
+    /// The semaphore of each identity and organization, by name.
+    queues: HashMap<Arc<str>, Arc<Semaphore>>,
     /// Unused queues are removed when the map reaches this size.
     sweep_threshold: usize,
-}
-
-/// A marker whose reference count gives the number of tasks that wait in a queue. Each waiting task
-/// holds one strong reference, and [`QueueMap`] holds one more.
-#[derive(Debug, Default)]
-struct Backlog {
-    /// The name of the identity or organization.
-    owner: Arc<str>,
-}
-
-impl Backlog {
-    /// Returns the number of waiting tasks.
-    fn tasks(backlog: &Weak<Self>) -> usize {
-        backlog.strong_count().saturating_sub(1)
-    }
 }
 
 /// The queue of one caller. The default value never waits.
@@ -69,8 +54,6 @@ impl Backlog {
 pub struct FairQueue {
     /// The semaphores of an identity and of its organization, in that order.
     semaphores: Vec<Arc<Semaphore>>,
-    /// The backlog of the identity.
-    backlog: Weak<Backlog>,
     /// The queue to which all tasks of a connection move once it has been authenticated.
     successor: Option<Arc<OnceLock<FairQueue>>>,
 }
@@ -117,21 +100,13 @@ impl FairQueues {
         let mut map = self.map.lock();
         if map.queues.len() >= map.sweep_threshold {
             // A semaphore that only this map refers to is not used by any task.
-            map.queues.retain(|_, (queue, _)| Arc::strong_count(queue) > 1);
+            map.queues.retain(|_, queue| Arc::strong_count(queue) > 1);
             map.sweep_threshold = map.queues.len().saturating_mul(2);
         }
         let mut queue = FairQueue::default();
         for name in key.names() {
-            let create = || {
-                let backlog = Backlog {
-                    owner: Arc::clone(name),
-                };
-                (Arc::new(Semaphore::new(self.threads)), Arc::new(backlog))
-            };
-            let (semaphore, backlog) = map.queues.entry(Arc::clone(name)).or_insert_with(create);
-            if queue.semaphores.is_empty() {
-                queue.backlog = Arc::downgrade(backlog);
-            }
+            let create = || Arc::new(Semaphore::new(self.threads));
+            let semaphore = map.queues.entry(Arc::clone(name)).or_insert_with(create);
             queue.semaphores.push(Arc::clone(semaphore));
         }
         queue
@@ -152,12 +127,6 @@ impl FairQueue {
         }
     }
 
-    /// Returns the backlog of the queue in which this queue's tasks currently wait.
-    fn backlog(&self) -> &Weak<Backlog> {
-        let successor = self.successor.as_deref().and_then(OnceLock::get);
-        &successor.unwrap_or(self).backlog
-    }
-
     fn waiters(&self) -> Vec<PollSemaphore> {
         self.semaphores.iter().cloned().map(PollSemaphore::new).collect()
     }
@@ -170,12 +139,10 @@ impl FairQueue {
     pub fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> + use<F> {
         let (mut queues, mut successor) = (self.waiters(), self.successor.clone());
         let (mut slots, bypass) = (Vec::new(), Arc::<Bypass>::default());
-        let (mut backlog, mut backlog_entry) = (self.backlog.clone(), None);
         let mut work = Box::pin(CURRENT.scope((self, Arc::clone(&bypass)), work));
         poll_fn(move |context| {
             if let Some(moved) = successor.as_deref().and_then(OnceLock::get) {
-                (queues, backlog) = (moved.waiters(), moved.backlog.clone());
-                (successor, backlog_entry) = (None, None);
+                (queues, successor) = (moved.waiters(), None);
                 slots.clear();
             }
             // The identity's slot is held while waiting for the organization's slot, so the
@@ -186,10 +153,6 @@ impl FairQueue {
                 slots.push(slot);
             }
             let has_slot = slots.len() == queues.len();
-            backlog_entry = backlog_entry
-                .take()
-                .or_else(|| backlog.upgrade())
-                .filter(|_| !has_slot);
             bypass.task.register(context.waker());
             if !bypass.is_granted.swap(false, Ordering::AcqRel) && !has_slot {
                 return Poll::Pending;
@@ -209,18 +172,6 @@ impl FairQueue {
 fn current() -> Option<(FairQueue, Arc<Bypass>)> {
     let current = CURRENT.try_with(Clone::clone).ok();
     current.filter(|(queue, _)| !queue.semaphores.is_empty())
-}
-
-/// Returns the number of tasks that wait in the current task's queue. Returns 0 unless `identity`
-/// owns that queue, because the callers behind a load balancer can share a connection.
-pub fn waiting_tasks(identity: &str) -> usize {
-    let backlog = CURRENT
-        .try_with(|(queue, _)| queue.backlog().clone())
-        .unwrap_or_default();
-    let is_owner = backlog
-        .upgrade()
-        .is_some_and(|backlog| &*backlog.owner == identity);
-    if is_owner { Backlog::tasks(&backlog) } else { 0 }
 }
 
 /// Spawns a task in the same queue as the current task.
@@ -360,22 +311,6 @@ mod tests {
         aborted.abort();
         drop(slot);
         assert!(tokio::time::timeout(TIMEOUT, eve.run(async {})).await.is_ok());
-    }
-
-    #[tokio::test]
-    async fn backlog_counts_the_waiting_tasks_of_one_identity() {
-        let queues = FairQueues::new();
-        let [ada, bob] = ["ada", "bob"].map(|name| queues.for_key(&key("acme", name)));
-        // This task occupies the organization's only slot.
-        let counting = ada.clone().run(async {
-            let mut waiting = [&ada, &ada, &bob].map(|queue| Box::pin(queue.clone().run(async {})));
-            assert!(waiting.iter_mut().all(|task| task.now_or_never().is_none()));
-            let count = |name| waiting_tasks(&key("acme", name).name());
-            assert_eq!((count("ada"), count("bob")), (2, 0));
-            drop(waiting);
-            assert_eq!(count("ada"), 0);
-        });
-        counting.await;
     }
 
     #[tokio::test]

@@ -32,9 +32,9 @@ use crate::auth::revocation::RevocationChecker;
 use crate::identity::caller::Caller;
 use crate::limits::connections::ConnectionSlot;
 use crate::limits::fair_scheduler::{FairExecutor, FairQueue, FairQueues};
-use crate::limits::handshake_pacer::FleetLabel;
 use crate::net::drain_on_drop::DrainOnDrop;
 use crate::net::listener::Connection;
+use crate::net::progress::Progress;
 
 /// The interval between HTTP/2 keepalive pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -57,10 +57,12 @@ const SHED_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The time that the requests on such a connection have to finish.
 const SHED_GRACE: Duration = Duration::from_secs(2);
 
+/// The time in which a client without a certificate must send its first HTTP/1.1 request, or its
+/// first authenticated HTTP/2 request. This defends against slowloris attacks.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time that an HTTP/1.1 client has to send the headers of a request, including idle time
-/// between requests. A client without a certificate must also send its first HTTP/1.1 request, or
-/// its first authenticated HTTP/2 request, within this time. This defends against slowloris attacks.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// between requests. An agent that pauses for longer needs a new TLS handshake.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum size of HTTP/1.1 request headers.
 const HEADER_BYTES_MAX: usize = 16 << 10;
 
@@ -81,13 +83,6 @@ pub fn admit(request: &mut Extensions, caller: &Caller, is_essential: bool) -> R
     };
     connection.is_unused.store(false, Ordering::Relaxed);
     connection.queue.move_to(|| connection.queues.for_caller(caller));
-    if let Some(label) = connection.label.lock().take_if(|_| caller.is_agent()) {
-        let (pacer, queue) = (
-            &connection.slot.table().pacer,
-            connection.queues.for_caller(caller),
-        );
-        pacer.record(label, &caller.quota_key, queue);
-    }
     let assigned = connection.slot.assign(caller).inspect_err(|_| connection.close());
     if is_essential { Ok(()) } else { assigned }
 }
@@ -101,11 +96,10 @@ pub fn is_essential(rpc: Rpc) -> bool {
 struct ConnectionState {
     caller: Arc<Caller>,
     slot: ConnectionSlot,
-    /// The first request of an agent passes this to the pacer.
-    label: Mutex<Option<FleetLabel>>,
+    wants_progress: bool,
     queue: FairQueue,
     queues: Arc<FairQueues>,
-    /// Whether [`HEADER_TIMEOUT`] closes the connection. Hyper applies no timeout until it knows the
+    /// Whether [`FIRST_REQUEST_TIMEOUT`] closes the connection. Hyper applies no timeout until it knows the
     /// protocol, nor to an HTTP/2 connection.
     is_unused: AtomicBool,
     is_closing: AtomicBool,
@@ -116,14 +110,14 @@ impl ConnectionState {
     fn new(
         caller: Arc<Caller>,
         slot: ConnectionSlot,
-        label: Option<FleetLabel>,
+        wants_progress: bool,
         queues: &Arc<FairQueues>,
     ) -> Arc<Self> {
         let (queue, is_anonymous) = (queues.for_caller(&caller), caller.identity.is_err());
         Arc::new(Self {
             caller,
             slot,
-            label: Mutex::new(label),
+            wants_progress,
             queue: if is_anonymous { queue.movable() } else { queue },
             queues: Arc::clone(queues),
             is_unused: AtomicBool::new(is_anonymous),
@@ -244,7 +238,12 @@ where
             };
             let Some(connection) = connection else { break };
             let (http, service, revocation) = (http.clone(), service.clone(), Arc::clone(&revocation));
-            let state = ConnectionState::new(connection.caller, connection.slot, connection.label, &queues);
+            let state = ConnectionState::new(
+                connection.caller,
+                connection.slot,
+                connection.wants_progress,
+                &queues,
+            );
             let serving = serve_connection(
                 Box::new(connection.stream),
                 Arc::clone(&state),
@@ -298,11 +297,11 @@ async fn serve_connection<I, S, B>(
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
     let (caller, is_unused) = (&state.caller, &state.is_unused);
-    let mut first_request_timeout = pin!(tokio::time::sleep(HEADER_TIMEOUT));
+    let mut first_request_timeout = pin!(tokio::time::sleep(FIRST_REQUEST_TIMEOUT));
     // A node that is out of service, such as a removed one, closes an agent's connection after the
     // response, so that a load balancer can send the retry to another node.
     let may_be_agent = caller.is_agent() || caller.identity.is_err();
-    let upgrade = UpgradeSlot::default();
+    let (upgrade, progress) = (UpgradeSlot::default(), Progress::default());
     let handle = |mut request: Request<Incoming>| {
         if may_be_agent && node.health().out_of_service().is_some() {
             state.close();
@@ -317,11 +316,13 @@ async fn serve_connection<I, S, B>(
         request.extensions_mut().insert(Arc::clone(caller));
         request.extensions_mut().insert(Arc::clone(&state));
         let state = Arc::clone(&state);
+        let is_reported = state.wants_progress && request.version() == Version::HTTP_11;
         let mut large_body = None;
         let response = service.clone().oneshot(request.map(|body| match is_http1 {
             true => Body::new(DrainOnDrop::new(body, &mut large_body)),
             false => Body::new(body),
         }));
+        let response = Progress::report(is_reported.then(|| progress.clone()), response);
         response.map_ok(move |mut response: Response<B>| {
             // Hyper can write the response before the loop below starts the shutdown.
             let is_closing = state.is_closing.load(Ordering::Relaxed);
@@ -332,7 +333,7 @@ async fn serve_connection<I, S, B>(
             response
         })
     };
-    let (stream, handle) = (TokioIo::new(stream), service_fn(handle));
+    let (stream, handle) = (TokioIo::new(progress.wrap(stream)), service_fn(handle));
     // A connection that supports upgrades ignores `http2_only`.
     let mut serving = pin!(match http.is_http1_available() {
         true => Either::Left(http.serve_connection_with_upgrades(stream, handle)),

@@ -35,8 +35,8 @@ const CLIENT_HELLO_GRACE: Duration = Duration::from_millis(10);
 /// an intercontinental round trip. With a shorter time, many clients that connect at once would
 /// evict each other, and no handshake would complete.
 ///
-/// A client that is waiting for the ServerHello does not count as stalled, unless it is being paced.
-/// Otherwise a slow node would evict every client before responding.
+/// A client that is waiting for the ServerHello does not count as stalled. Otherwise a slow node
+/// would evict every client before responding.
 const CLIENT_FINISHED_GRACE: Duration = Duration::from_millis(250);
 /// How long a network's new handshakes are rejected without a search after a search has found no
 /// stalled one. Searching for each connection of a flood would let the listen backlog fill up.

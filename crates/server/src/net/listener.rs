@@ -26,9 +26,9 @@ use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::quota_key;
 use crate::identity::revocation_key::revocation_keys;
 use crate::limits::connections::{ConnectionSlot, ConnectionTable};
-use crate::limits::handshake_pacer::{FleetLabel, HandshakePacer, Turn};
 use crate::limits::token_bucket::BoundedSet;
 use crate::net::handshake_limit::{HandshakePermit, Handshakes};
+use crate::net::progress;
 use crate::telemetry::metrics::{Metrics, Port};
 use crate::tls::client_verifier::with_revoked_leaf;
 use crate::tls::{Tls, allows_server_auth, not_after};
@@ -77,8 +77,8 @@ pub struct Connection<S = TlsStream<Socket>> {
     pub stream: S,
     pub caller: Arc<Caller>,
     pub slot: ConnectionSlot,
-    /// `None` unless an HTTPS client sent a fleet label.
-    pub label: Option<FleetLabel>,
+    /// Whether the client accepts interim responses.
+    pub wants_progress: bool,
 }
 
 /// Binds a TCP listener to `address`.
@@ -197,7 +197,6 @@ impl Acceptor {
             &self.revocation.tls,
             self.port,
             &handshake_permit,
-            &self.table.pacer,
         );
         let (result, revoked) = with_revoked_leaf(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)).await;
         drop(handshake_permit);
@@ -209,13 +208,14 @@ impl Acceptor {
             self.failures
                 .record_revoked(Principal::from(&identity), &credential);
         }
-        let (stream, caller, label) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
-            tracing::debug!(%error, peer = %from, "TLS handshake failed");
-            match error.kind() {
-                io::ErrorKind::TimedOut => Rejection::Timeout,
-                _ => Rejection::Tls,
-            }
-        })?;
+        let (stream, caller, wants_progress) =
+            result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
+                tracing::debug!(%error, peer = %from, "TLS handshake failed");
+                match error.kind() {
+                    io::ErrorKind::TimedOut => Rejection::Timeout,
+                    _ => Rejection::Tls,
+                }
+            })?;
         // A revoked certificate, or one without an identity, cannot call any RPC.
         match (&caller.identity, &caller.credential) {
             (Ok(identity), _) => {
@@ -234,7 +234,7 @@ impl Acceptor {
             stream,
             caller,
             slot,
-            label,
+            wants_progress,
         })
     }
 
@@ -296,15 +296,14 @@ fn is_closed(socket: &Socket) -> bool {
     matches!(tcp.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed())
 }
 
-/// Performs the TLS handshake and identifies the client.
+/// Performs the TLS handshake and identifies the client. The flag is `Connection::wants_progress`.
 async fn handshake(
     socket: Socket,
     address: IpAddr,
     tls: &Tls,
     port: Port,
     handshake_permit: &HandshakePermit,
-    pacer: &HandshakePacer,
-) -> io::Result<(TlsStream<Socket>, Arc<Caller>, Option<FleetLabel>)> {
+) -> io::Result<(TlsStream<Socket>, Arc<Caller>, bool)> {
     if let Either::Left(tcp) = &socket {
         tcp.set_nodelay(true)?;
     }
@@ -314,15 +313,10 @@ async fn handshake(
     ))
     .await?;
     let received = Instant::now();
-    let label = match port {
-        Port::Https => FleetLabel::find(hello.client_hello().alpn().into_iter().flatten()),
-        Port::Clients | Port::Peers => None,
-    };
-    // A new connection may evict a handshake that waits here.
-    let turn = match label {
-        Some(label) => Some(pacer.wait(label, address).await),
-        None => None,
-    };
+    let wants_progress = hello
+        .client_hello()
+        .alpn()
+        .is_some_and(|mut offered| offered.any(|name| name == progress::ALPN_PROTOCOL));
     // Read the generation before the configuration. If the certificate files are reloaded in
     // between, the recorded generation is outdated, and the chain is verified again.
     let generation = tls.generation();
@@ -330,9 +324,7 @@ async fn handshake(
         if received.elapsed() > HELLO_WAIT_MAX || is_closed(&hello.io) {
             return Either::Left(std::future::ready(Err(io::ErrorKind::TimedOut.into())));
         }
-        let finishing = Box::pin(hello.into_stream(tls.server(port)));
-        turn.into_iter().for_each(Turn::finish);
-        Either::Right(finishing)
+        Either::Right(Box::pin(hello.into_stream(tls.server(port))))
     };
     let stream = handshake_permit.run_phases(process_hello).await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
@@ -369,7 +361,7 @@ async fn handshake(
         credential,
         revocation_keys,
     });
-    Ok((stream, caller, label))
+    Ok((stream, caller, wants_progress))
 }
 
 #[cfg(test)]

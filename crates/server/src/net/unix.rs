@@ -55,7 +55,7 @@ pub fn incoming(
                 stream,
                 caller,
                 slot,
-                label: None,
+                wants_progress: false,
             });
         }
     });

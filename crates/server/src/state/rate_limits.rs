@@ -8,25 +8,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use haltgate_decision::{Keyword, OrganizationId, SessionId};
-use haltgate_limits::{Permit, QuotaKey, QuotaPool};
+use haltgate_limits::QuotaKey;
 use haltgate_protocol::RpcError;
 
 use crate::auth::admission::RequestContext;
 use crate::config::LimitsSection;
 use crate::identity::caller::Caller;
 use crate::limits::admin_rate::AdminRateLimiter;
-use crate::limits::load_shed::LoadShedder;
-use crate::limits::pools::Pools;
 use crate::limits::token_bucket::{RateLimiter, rate_limited};
 use crate::telemetry::metrics::Metrics;
 
-/// The memory for the parsed parameters of large calls that are being decided.
-const PARSED_PARAMS_BYTES_MAX: usize = 1 << 30;
-/// How much larger than its JSON a parsed value can be. A list of one-digit numbers needs 32 bytes
-/// for every 2 bytes of text.
-const PARSED_SIZE_FACTOR: usize = 16;
-/// Parameters up to this size are limited only by the number of requests in flight.
-const SMALL_PARAMS_BYTES: usize = 16 << 10;
 /// The client errors per second that one identity receives without delay. Legitimate clients stay
 /// far below this rate, and unlimited error responses would take CPU time from other callers.
 const ERRORS_PER_SECOND: u32 = 100;
@@ -50,10 +41,9 @@ const LOGIN_REQUEST_BURST: Duration = Duration::from_secs(60);
 /// How far an address may run ahead of one new login per second.
 const NEW_LOGIN_BURST: Duration = Duration::from_secs(240);
 
-/// The rate limiters and the load shedder of a node.
+/// The rate limiters of a node.
 pub struct RateLimits {
     admin: AdminRateLimiter,
-    pub shedder: LoadShedder,
     sessions: RateLimiter<(Arc<str>, SessionId)>,
     errors: RateLimiter<QuotaKey>,
     unknown_credentials: RateLimiter<Arc<str>>,
@@ -63,15 +53,13 @@ pub struct RateLimits {
     anonymous_writes: RateLimiter<()>,
     issuer_writes: RateLimiter<(Keyword, bool)>,
     user_writes: RateLimiter<(Keyword, String)>,
-    parsed_params: Arc<QuotaPool>,
     metrics: Arc<Metrics>,
 }
 
 impl RateLimits {
-    pub fn new(limits: &LimitsSection, pools: &Pools, metrics: Arc<Metrics>) -> Self {
+    pub fn new(limits: &LimitsSection, metrics: Arc<Metrics>) -> Self {
         Self {
             admin: AdminRateLimiter::default(),
-            shedder: LoadShedder::new(Duration::from_millis(limits.overload_wait_ms)),
             sessions: RateLimiter::new(limits.calls_per_second_per_session),
             errors: RateLimiter::new(ERRORS_PER_SECOND),
             unknown_credentials: RateLimiter::new(UNKNOWN_CREDENTIALS_PER_SECOND),
@@ -81,26 +69,8 @@ impl RateLimits {
             anonymous_writes: RateLimiter::new(SIGN_INS_PER_SECOND),
             issuer_writes: RateLimiter::new(SIGN_INS_PER_SECOND),
             user_writes: RateLimiter::new(1),
-            parsed_params: pools.create("argument_memory", PARSED_PARAMS_BYTES_MAX),
             metrics,
         }
-    }
-
-    /// Reserves the memory for parsing a call's parameters, which have `bytes` bytes as JSON. Small
-    /// parameters need no reservation.
-    pub fn reserve_params_memory(
-        &self,
-        ctx: &RequestContext,
-        bytes: usize,
-    ) -> Result<Option<Permit>, RpcError> {
-        if bytes <= SMALL_PARAMS_BYTES {
-            return Ok(None);
-        }
-        let parsed_bytes = bytes.saturating_mul(PARSED_SIZE_FACTOR);
-        let permit = self
-            .parsed_params
-            .try_acquire(&ctx.caller.quota_key, parsed_bytes);
-        permit.map(Some).ok_or_else(|| self.parsed_params.refusal())
     }
 
     /// Charges a PreExec request to its session.
@@ -224,12 +194,12 @@ impl RateLimits {
 
 #[cfg(test)]
 mod tests {
-    use super::{Arc, Keyword, LimitsSection, Metrics, Pools, RateLimits};
+    use super::{Arc, Keyword, LimitsSection, Metrics, RateLimits};
 
     #[tokio::test(start_paused = true)]
     async fn members_cannot_use_up_the_sign_ins_of_operators_or_of_another_issuer() {
         let metrics = Arc::new(Metrics::new().unwrap());
-        let limits = RateLimits::new(&LimitsSection::default(), &Pools::default(), metrics);
+        let limits = RateLimits::new(&LimitsSection::default(), metrics);
         let admits = |issuer: &str, user: u32, can_halt| {
             let issuer = Keyword::parse(issuer).unwrap();
             limits

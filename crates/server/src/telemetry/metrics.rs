@@ -78,7 +78,8 @@ families! {
     http_seconds: HistogramVec "haltgate_http_seconds" "Time from the arrival of an HTTP request to its response headers, in seconds." ["route"];
     http_total: IntCounterVec "haltgate_http_total" "Number of completed HTTP requests, by status code." ["route", "code"];
     log_time_ahead_seconds: Gauge "haltgate_log_time_ahead_seconds" "Seconds by which log time is ahead of the voters' clocks. Log time advances more slowly until they catch up.";
-    calls_in_flight: IntGauge "haltgate_calls_in_flight" "Number of agent requests in flight on this node.";
+    calls_in_flight: IntGauge "haltgate_calls_in_flight" "Number of agent requests in flight on this node, plus one for each 4 KiB of a request.";
+    queue_wait_seconds: Histogram "haltgate_queue_wait_seconds" "Time that an agent request waited before this node began to work on it, in seconds.";
     rate_limited_total: IntCounterVec "haltgate_rate_limited_total" "Number of requests rejected by a limit." ["limit"];
     limit_used_ratio: GaugeVec "haltgate_limit_used_ratio" "Fraction of a limit that is in use, from 0 to 1." ["limit"];
     unavailable_total: IntCounterVec "haltgate_unavailable_total"

@@ -1,36 +1,33 @@
 //! Handles a PreExec request, from admission to the response.
 //!
 //! Unary calls, streamed calls and the HTTP API all use [`pre_exec`]. It parses the request,
-//! applies the rate limits, evaluates the policy rules and commits the call through Raft. A
-//! [halt](haltgate_state_machine::row::Halt) can be engaged between the commit and the response,
-//! which is a time-of-check to time-of-use (TOCTOU) race, so the kill switch is checked again
-//! immediately before an ALLOW is sent.
+//! applies the rate limits, evaluates the policy rules and commits the call through Raft. [`halt_check`] then
+//! checks the kill switch again before an ALLOW is sent.
 //!
 //! An agent sends a PreExec request to ask whether it may call a tool. The verdict is ALLOW, DENY
-//! or HITL (human approval is required). Unlike a halt, the emergency stop applies to this node
-//! alone.
+//! or HITL (human approval is required).
 //!
 //! The futures of rarely used steps are boxed. Otherwise, they would enlarge the future of every
 //! call, which is copied when it is moved.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use haltgate_cluster::NewRecord;
 use haltgate_conversions::agent::ParsedPreExec;
-use haltgate_decision::{Reason, SessionId, Verdict};
+use haltgate_decision::{Reason, Verdict};
 use haltgate_inspect::Inspectors;
 use haltgate_pipeline::evaluate::{self, evaluate_call};
 use haltgate_pipeline::recording::redact_inputs;
 use haltgate_protocol::RpcError;
 use haltgate_protocol::agent::marked_params;
 use haltgate_protocol::proto::shackle::v1 as proto;
+use haltgate_state_machine::ActiveHalts;
 use haltgate_state_machine::command::{PreExec, RuleFacts};
 use haltgate_state_machine::recorded_call::{CallAttributes, Stage};
 use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::row::{Fault, Read as _, Rows};
-use haltgate_state_machine::{ActiveHalts, query};
 use haltgate_store::{ParamsKind, StateView};
 
 use crate::auth::admission::RequestContext;
@@ -38,6 +35,7 @@ use crate::state::ServerState;
 use crate::state::cluster_access::{ClusterAccess, log_index};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::otlp;
+use crate::verdict_pipeline::halt_check;
 
 /// How many times a call is evaluated again because its policy rules changed concurrently. Guards
 /// change rarely, so a few attempts are enough.
@@ -50,17 +48,12 @@ pub async fn pre_exec(
     ctx: &RequestContext,
     message: proto::PreExecRequest,
 ) -> Result<proto::PreExecResponse, RpcError> {
-    let started = Instant::now();
     let applied_at_start = state.node.progress().applied_index;
     state.emergency.check()?;
     if message.model_call.is_some() {
         state.admission.check_may_start(&ctx.caller)?;
     }
-    // Check the size first, so that an oversized request reserves no memory.
     haltgate_protocol::agent::check_params_size(&message.params_json)?;
-    let _memory = state
-        .limits
-        .reserve_params_memory(ctx, message.params_json.len())?;
     let prices = state.prices_for(&message.model)?;
     // The parsed command contains only data that may be written to the log, and no parameters.
     let request =
@@ -68,6 +61,8 @@ pub async fn pre_exec(
     state.limits.check_session(ctx, &request.call.session)?;
     state.check_session_owner(ctx, &request.call.session).await?;
     let is_dry_run = request.dry_run;
+    // The state machine checks the halts, so a proposal is also a check that a quorum confirms.
+    let mut checked = Instant::now();
     let reply = if is_dry_run {
         let dry_run = |view: &StateView<'_>| {
             let rules = evaluate_rules(state, view, &request)?;
@@ -75,10 +70,10 @@ pub async fn pre_exec(
         };
         Box::pin(state.cluster.read(ctx, dry_run)).await??
     } else {
-        let in_flight = state.admit_or_shed(ctx)?;
         let reply = decide(state, ctx, &request).await?;
-        in_flight.mark_decided();
-        let reply = recheck_halts(state, ctx, &request, reply).await?;
+        if reply.verdict == Verdict::Allow {
+            checked = halt_check::run(state, ctx, &reply.session, reply.position.halt_epoch, checked).await?;
+        }
         if reply.verdict == Verdict::Hitl {
             // This also records the arguments.
             Box::pin(store_pending_params(state, ctx, &request.call, &reply, &message)).await?;
@@ -89,6 +84,7 @@ pub async fn pre_exec(
     };
     let response = proto::PreExecResponse {
         request_id: message.request_id,
+        checked_after_ms: halt_check::checked_after_ms(ctx, checked),
         approval_expires_at_ns: approval_expiry(&state.cluster, ctx, &reply).await?,
         ..signed_response(&state.cluster, &reply)?
     };
@@ -96,7 +92,7 @@ pub async fn pre_exec(
     // Availability uses this histogram's count, so a retry that gets a stored verdict must not add
     // to it. Such a verdict keeps its original position in the log.
     if !is_dry_run && reply.position.log_index > applied_at_start {
-        let latency = started.elapsed().as_secs_f64();
+        let latency = ctx.arrived.elapsed().as_secs_f64();
         state.metrics.verdict_seconds.observe(latency);
     }
     otlp::record_verdict(&response);
@@ -180,100 +176,6 @@ fn evaluate_rules<R: Rows>(
         .inspector_faults_total
         .inc_by(inspectors.panics.into());
     facts
-}
-
-/// Withholds an ALLOW if a halt was engaged after it was committed.
-///
-/// INVARIANT: a node never sends an ALLOW for a scope that it knows to be halted.
-async fn recheck_halts(
-    state: &ServerState,
-    ctx: &RequestContext,
-    request: &ParsedPreExec<'_>,
-    mut reply: VerdictReply,
-) -> Result<VerdictReply, RpcError> {
-    // If the ALLOW is withheld and the call has a request ID, the call is proposed once more. It
-    // then gets a DENY, which is recorded in the audit log. The loop runs at most twice, because
-    // that second verdict must be checked too. Any other withheld ALLOW becomes an error.
-    for may_retry in [request.call.request.is_some(), false] {
-        if reply.verdict != Verdict::Allow {
-            return Ok(reply);
-        }
-        state.emergency.check()?;
-        if !halted_since(state, ctx, &reply.session, reply.position.halt_epoch).await? {
-            return Ok(reply);
-        }
-        state.metrics.withheld_allows_total.inc();
-        if !may_retry {
-            break;
-        }
-        reply = Box::pin(decide(state, ctx, request)).await?;
-    }
-    Err(halted_in_flight())
-}
-
-/// Revalidates a buffered ALLOW immediately before it is sent. Other verdicts always pass.
-///
-/// # Errors
-/// Fails if the emergency stop is engaged, if the caller's credential has expired or been revoked,
-/// or if the session was halted after the verdict was committed.
-pub async fn revalidate(
-    state: &ServerState,
-    ctx: &RequestContext,
-    response: &proto::PreExecResponse,
-) -> Result<(), RpcError> {
-    if response.verdict() != proto::Verdict::Allow {
-        return Ok(());
-    }
-    state.emergency.check()?;
-    state.admission.authenticate(&ctx.caller)?;
-    let session = SessionId::parse(&response.session_id)
-        .map_err(|_| RpcError::internal("internal error: the verdict has an invalid session ID"))?;
-    if halted_since(state, ctx, &session, response.halt_epoch).await? {
-        state.metrics.withheld_allows_total.inc();
-        return Err(halted_in_flight());
-    }
-    Ok(())
-}
-
-/// How long after a request's arrival the node trusts its local state for the final halt check.
-/// After that time, it must catch up with the leader first.
-///
-/// This protects against a node that is suspended between committing an ALLOW and sending it. The
-/// handler that engages a halt waits longer than this for unresponsive nodes
-/// (`halts::CONFIRM_TIMEOUT_MIN`). By the time the operator gets a response, every earlier request
-/// on such a node is therefore too old to use the local state, and its check finds the halt.
-const LOCAL_STATE_MAX_AGE: Duration = Duration::from_millis(150);
-
-/// Returns whether the session is stopped by a halt that was engaged after `epoch`, which is a
-/// value of the cluster's counter of kill switch changes.
-///
-/// If the request is older than [`LOCAL_STATE_MAX_AGE`], this process may have been suspended and
-/// missed a halt, so it first catches up with the leader.
-pub async fn halted_since(
-    state: &ServerState,
-    ctx: &RequestContext,
-    id: &SessionId,
-    epoch: u64,
-) -> Result<bool, RpcError> {
-    if ctx.arrived.elapsed() >= LOCAL_STATE_MAX_AGE {
-        // An empty linearizable read returns once this node has caught up.
-        Box::pin(state.cluster.read(ctx, |_| Ok(()))).await?;
-    }
-    if state.node.progress().halt_epoch <= epoch {
-        return Ok(false);
-    }
-    state.cluster.read_local(|view| match view.session(id)? {
-        Some(session) => Ok(query::halted(view, id, &session)?.is_some()),
-        // The session no longer exists, so the call would run unmonitored.
-        None => Ok(true),
-    })
-}
-
-/// Returns the error that replaces a withheld ALLOW.
-pub fn halted_in_flight() -> RpcError {
-    RpcError::unavailable(
-        "the kill switch was engaged after the call was allowed but before the response was sent; the call must not run",
-    )
 }
 
 /// Stores the parameters of a call that is waiting for approval outside the Raft log, so that

@@ -35,8 +35,6 @@ const CONCURRENT_SESSIONS: usize = 8;
 /// Each page is requested this many times.
 const RUNS: usize = 9;
 
-/// Disables the limits that would slow down the creation of the history.
-const SETTINGS: &str = "[limits]\noverload_wait_ms = 0\n";
 const GUARD: &str = r#"rules = [{ id = "no-tool-0", effect = "deny", tools = ["tool-0"] }]"#;
 
 /// The path of each page, and a text that it contains only if it found data.
@@ -57,7 +55,7 @@ async fn measure_console_pages() {
         system: SystemClock::default(),
         days_ago: AtomicU64::new(DAYS),
     });
-    let node = TestNode::start_with_clock(SETTINGS, clock.clone()).await.unwrap();
+    let node = TestNode::start_with_clock("", clock.clone()).await.unwrap();
     create_history(&node, &clock, entries).await;
 
     let certificate = node.authority.issue("cluster/admin/root").unwrap();

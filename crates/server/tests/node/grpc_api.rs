@@ -268,7 +268,7 @@ async fn dry_run_reports_the_reason_without_allowing_or_writing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_calls_on_a_stream_stay_within_the_budget() {
-    let node = TestNode::start("[limits]\noverload_wait_ms = 0\n").await.unwrap();
+    let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let calls = (1..=300).map(|number| call(&session, number)).collect();

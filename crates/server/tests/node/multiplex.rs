@@ -195,20 +195,15 @@ async fn slow_requests_do_not_delay_a_later_one() {
 
 /// Fills the buffers of a stream that is not read, and returns the results that arrive afterward.
 async fn buffered_results(is_halted: bool) -> Vec<Outcome> {
-    const BATCH: u64 = 200;
-    const REQUESTS: u64 = 8 * BATCH;
-    let limits = "[limits]\nin_flight = 8192\noverload_wait_ms = 0\n";
-    let node = TestNode::start(limits).await.unwrap();
+    const REQUESTS: u64 = 1_600;
+    let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let mut stream = Stream::open(&mut agent).await;
     for number in 1..=REQUESTS {
         stream.send(number, pre_exec(&session, number));
-        // Small batches do not fill the leader's queue.
-        if number % BATCH == 0 {
-            wait_for_metric(&node, "haltgate_verdicts_total", number).await;
-        }
     }
+    wait_for_metric(&node, "haltgate_verdicts_total", REQUESTS).await;
     node.state_hash().await.unwrap();
     if is_halted {
         let engage = admin::HaltsEngageRequest {

@@ -189,9 +189,7 @@ async fn tenant_halt_commands_are_paced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_of_new_sessions_is_not_limited() {
-    // A slow machine would shed a part of the burst. No other limit may apply.
-    let limits = "[limits]\noverload_wait_ms = 0\n";
-    let node = TestNode::start(limits).await.unwrap();
+    let node = TestNode::start("").await.unwrap();
     let agent = node.agent().await.unwrap();
     let register = async |_| agent.clone().register(shackle::RegisterRequest::default()).await;
     futures::future::try_join_all((0..800).map(register))
@@ -203,9 +201,7 @@ async fn burst_of_new_sessions_is_not_limited() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_stream_does_not_block_other_calls() {
     const REQUESTS: u64 = 5_000;
-    // A slow machine would otherwise shed a part of the requests.
-    let limits = "[limits]\nin_flight = 32768\noverload_wait_ms = 0\n";
-    let node = TestNode::start(limits).await.unwrap();
+    let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let session_id = session.clone();

@@ -35,7 +35,7 @@ const CALLS_PER_SESSION: usize = 128;
 /// Checks the minimum over many calls, because delays and background tasks only add allocations.
 #[tokio::test]
 async fn unary_verdict_stays_within_its_allocations() {
-    let node = TestNode::start("[limits]\noverload_wait_ms = 0\n").await.unwrap();
+    let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let mut fewest = usize::MAX;
@@ -58,7 +58,7 @@ async fn unary_verdict_stays_within_its_allocations() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an idle Linux machine"]
 async fn streamed_verdict_stays_within_its_allocations_and_disk_writes() {
-    let node = TestNode::start("[limits]\noverload_wait_ms = 0\n").await.unwrap();
+    let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let mut streams = Vec::new();
     for _ in 0..STREAMS {

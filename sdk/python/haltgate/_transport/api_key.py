@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import hashlib
 import json
 import os
 import re
@@ -35,14 +34,9 @@ class ApiKey:
         """Returns whether a rejected key has been replaced, or is due to be."""
         if not self._file:
             return False
-        expiry = _claim(rejected, "exp")
+        expiry = _expiry(rejected)
         is_due = isinstance(expiry, int | float) and expiry < time.time() + _CLOCK_SKEW
         return is_due or rejected != self.current()
-
-    def fleet_digest(self) -> str:
-        # Each pod has its own token. Other tenants could guess the account's name, but not its UID.
-        account = _claim(self._text, "kubernetes.io", "serviceaccount", "uid")
-        return hashlib.sha256(str(account or self._text).encode()).hexdigest()
 
 
 def missing_file(error: FileNotFoundError) -> FileNotFoundError:
@@ -64,12 +58,9 @@ def _validate(text: str, name: str) -> str:
     return text
 
 
-def _claim(token: str, *path: str) -> Any:
-    """Returns an unverified claim of a JWT, or `None`."""
+def _expiry(token: str) -> Any:
+    """Returns the unverified claim `exp` of a JWT, or `None`."""
     try:
-        value = json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))
-        for name in path:
-            value = value[name]
+        return json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"]
     except (LookupError, TypeError, ValueError):
         return None
-    return value

@@ -156,7 +156,9 @@ class Transport:
         endpoint, route = attempt.endpoint, self._cluster.routes[attempt.endpoint]
         connection = self._take_idle(endpoint) or self._new_connection(attempt)
         try:
-            response = connection.exchange(attempt.request, attempt.time_to_respond())
+            response = connection.exchange(
+                attempt.request, attempt.time_to_respond(), attempt.deadline
+            )
         except BaseException:
             self._discard(endpoint, connection)
             raise

@@ -8,6 +8,7 @@ step and resumes the generator with the response, or throws the resulting except
 from __future__ import annotations
 
 import json
+import math
 import os
 import random
 import re
@@ -45,8 +46,11 @@ TEMPORARY_REASONS = ("daemon_unavailable", "RATE_LIMITED")
 
 # The default limits, in seconds. A request outlasts an election and a fleet's reconnection.
 _TIMEOUT = 10.0
-_RESPONSE_TIMEOUT = 1.0
+_MAX_LOOP_DELAY = 1.0
 _MAX_BACKOFF = 1.0
+# An attempt fails if the node is silent for this share of the timeout. A node that is only slow
+# sends an interim response every 1.5 seconds.
+_SILENCE_SHARE = 0.3
 # `kill engage` waits longer than this for a hung node, so that its pending ALLOWs are discarded.
 _MAX_VERDICT_AGE = 0.5
 # The length of one long poll for an approval, in seconds. If the node fails during a poll, the
@@ -75,18 +79,18 @@ class Attempt(NamedTuple):
 
     request: Request
     endpoint: Endpoint
-    connect_timeout: float
-    response_timeout: float
+    silence_limit: float
+    long_poll: float
     deadline: float
     """The `time.monotonic` deadline for all attempts of the request."""
 
     def time_to_connect(self) -> float:
         """Returns the connect timeout, shortened to meet the deadline."""
-        return max(0.001, min(self.connect_timeout, self.deadline - monotonic()))
+        return max(0.001, min(self.silence_limit, self.deadline - monotonic()))
 
     def time_to_respond(self) -> float:
-        """Returns the response timeout, shortened to meet the deadline."""
-        return max(0.001, min(self.response_timeout, self.deadline - monotonic()))
+        """Returns the time to wait for an interim or final response, within the deadline."""
+        return max(0.001, min(self.silence_limit + self.long_poll, self.deadline - monotonic()))
 
 
 Steps = Generator[Attempt | float, Any, T]
@@ -109,9 +113,11 @@ class Cluster:
             for endpoint in self.endpoints
         }
         self.timeout = timeout or _TIMEOUT
-        self.response_timeout = timeout / 4 if timeout else _RESPONSE_TIMEOUT
+        # A private node or a sidecar sends no interim responses, and has no alternative.
+        is_local = len(self.endpoints) == 1 and self.endpoints[0].socket
+        self._silence_limit = math.inf if is_local else self.timeout * _SILENCE_SHARE
         self._max_verdict_age = timeout / 4 if timeout else _MAX_VERDICT_AGE
-        self._max_loop_delay = timeout or _RESPONSE_TIMEOUT
+        self._max_loop_delay = timeout or _MAX_LOOP_DELAY
         # The clients of a failed node must not all move to the same one.
         self._direction = random.choice((1, -1))
         # The index of the endpoint that all requests use until it fails or the leader is found.
@@ -137,7 +143,7 @@ class Cluster:
         Raises `Unavailable` if the request is rejected or the timeout expires.
         """
         deadline = monotonic() + self.timeout + long_poll
-        time_limit = self.response_timeout
+        silence_limit = self._silence_limit
         backoff, failure_count = 0.005, 0
         # A specific problem is kept across attempts, because the last one may simply time out.
         detail = hint = ""
@@ -147,17 +153,14 @@ class Cluster:
         while True:
             index = self.current
             endpoint = self.endpoints[index]
-            connect_timeout, response_timeout = 2 * time_limit, time_limit + long_poll
-            has_timed_out = False
+            has_timed_out, elapsed = False, 0.0
             try:
                 # Long polls take no permit, so that they do not block other requests.
                 if not long_poll:
                     deadline = yield from self._take_permit(deadline)
-                attempt = Attempt(request, endpoint, connect_timeout, response_timeout, deadline)
+                attempt = Attempt(request, endpoint, silence_limit, long_poll, deadline)
                 response = (yield attempt) if long_poll else (yield from self._with_permit(attempt))
-                # The response may be stale if this process was suspended while it waited.
-                if response.elapsed > response_timeout:
-                    raise RetryableError("the response arrived after the timeout")
+                elapsed = response.elapsed
                 if response.loop_delay > self._max_loop_delay:
                     # The node is not at fault, so the request gets its time again, but only once.
                     deadline += 0 if is_extended else response.loop_delay
@@ -165,7 +168,7 @@ class Cluster:
                     raise RetryableError("the event loop was blocked for longer than the timeout")
                 result = parse(body := parse_response(response))
                 can_start_tool = is_verdict and body.get("verdict") not in ("DENY", "HITL")
-                if can_start_tool and response.elapsed > self._max_verdict_age:
+                if can_start_tool and response.age > self._max_verdict_age:
                     # Asking the same node once more costs less than connecting to another.
                     if (was_stale := not was_stale) and monotonic() < deadline:
                         continue
@@ -184,7 +187,7 @@ class Cluster:
                 failure = RetryableError(str(error) or "the request timed out")
                 has_timed_out = isinstance(error, TimeoutError)
                 # Each timeout costs a slow node a new handshake, so later attempts get more time.
-                time_limit *= 2 if has_timed_out else 1
+                silence_limit *= 2 if has_timed_out else 1
                 if isinstance(error, SSLCertVerificationError):
                     hint = _CERTIFICATE_HINT
             except Exception as error:  # noqa: BLE001 (a malformed response can raise anything)
@@ -194,21 +197,20 @@ class Cluster:
                 detail = f"the request to {endpoint.url} failed: {failure}"
                 if (route := self.routes[endpoint]) and route.proxy:
                     detail += f"; HTTPS_PROXY selected the proxy {route.proxy!r}, see also NO_PROXY"
-            # The other nodes are usually just as busy, so stay for the first half of the timeout.
-            must_stay = "reached the limit `queue`" in str(failure) and time_left > self.timeout / 2
+            # An overloaded node refuses a request after a long time in its queue. Another attempt
+            # would not finish either, and connecting to another node would only add load.
+            is_overloaded = failure.retry_after > 0 and elapsed > time_left
             # Move to the next endpoint, unless a concurrent request has already done so.
-            if self.current == index and not must_stay:
+            if self.current == index and not is_overloaded and failure is not rate_limit:
                 self.current = self.next_index(index)
             failure_count += 1
             # A node's outage says nothing about the others, so each is tried before any long wait.
             must_wait = failure is rate_limit or failure_count >= len(self.endpoints)
             retry_after = failure.retry_after if must_wait else 0
             max_backoff = min(self.timeout / 10, _MAX_BACKOFF)
-            if must_stay:
-                retry_after = max(retry_after, max_backoff)
             backoff = min(max(backoff * 2, retry_after), max_backoff)
             pause = retry_after + backoff * random.uniform(0.5, 1)
-            if pause >= time_left:
+            if is_overloaded or pause >= time_left:
                 with self._unanswered_lock:
                     self._unanswered += request.path.endswith(("/calls", "/v1/sessions"))
                 if rate_limit:

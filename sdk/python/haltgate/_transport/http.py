@@ -34,8 +34,11 @@ StrPath = str | os.PathLike[str]
 # The largest legitimate response contains the parameters of a call that an approver has edited,
 # which are limited to 1 MiB.
 _MAX_BODY_BYTES = 2 << 20
-# A node closes a connection that has been idle for 30 seconds.
-_MAX_IDLE_SECONDS = 28
+# A node closes a connection that has been idle for 60 seconds.
+_MAX_IDLE_SECONDS = 55
+# A node sends `102 Processing` only if the client offers the second protocol.
+_ALPN_PROTOCOLS = ["http/1.1", "haltgate-progress"]
+_CHECKED_AFTER_HEADER = "haltgate-checked-after-ms"
 _UNANSWERED_HEADER = "haltgate-unanswered-calls"
 
 
@@ -89,6 +92,13 @@ class Response(NamedTuple):
     """Whether the node has recorded `Request.unanswered_calls`."""
     has_outdated_key: bool = False
     """Whether the node rejected a key for which `ApiKey.is_outdated` is true."""
+    checked_after: float = 0.0
+    """The seconds from the request's arrival to the node's latest check of the kill switch."""
+
+    @property
+    def age(self) -> float:
+        """An upper bound on the seconds from that check to reading the response."""
+        return self.elapsed - (self.checked_after if self.checked_after <= self.elapsed else 0)
 
 
 class Endpoint(NamedTuple):
@@ -139,9 +149,6 @@ class Credentials:
                 "create an API key with `haltgate access api-key issue`"
             )
         self.api_key = api_key
-        # docs/reference/http.md defines this label.
-        digest = api_key.fleet_digest() if api_key else os.urandom(4).hex()
-        self._fleet_label = f"haltgate-{digest[:8]}"
         # The paths are absolute, because the process may change its directory before a reload.
         self._paths = [os.path.abspath(path) if path else None for path in (ca, cert, key)]
         # Unlike the ssl module's error, the error from this call names a missing file.
@@ -180,7 +187,7 @@ class Credentials:
         ca, cert, key = self._paths
         tls = ssl.create_default_context(cafile=ca)
         tls.minimum_version = ssl.TLSVersion.TLSv1_3
-        tls.set_alpn_protocols(["http/1.1", self._fleet_label])
+        tls.set_alpn_protocols(_ALPN_PROTOCOLS)
         if cert:
             # The empty password stops OpenSSL from prompting for one on the terminal.
             tls.load_cert_chain(cert, key, password="")
@@ -211,7 +218,8 @@ class HttpProtocol:
         self.retry_after = 0
         self.has_counted = False
         self.body = bytearray()
-        self._sent_at = 0.0
+        self._checked_after_ms = b""
+        self._sent_at = self._silent_since = 0.0
 
     def encode(self, request: Request) -> bytes:
         """Returns the bytes to write to the socket, and counts the request as sent."""
@@ -229,7 +237,7 @@ class HttpProtocol:
             headers.append(("idempotency-key", request.id))
         if parent := traceparent():
             headers.append(("traceparent", parent))
-        self._sent_at = monotonic()
+        self._sent_at = self._silent_since = monotonic()
         return self._encode(request, headers)
 
     def _encode(self, request: Request, headers: list[tuple[str, str]]) -> bytes:
@@ -252,23 +260,16 @@ class HttpProtocol:
             self._h11.receive_data(data)
             while (event := self._h11.next_event()) is not h11.NEED_DATA:
                 if isinstance(event, h11.Response):
-                    self.status = event.status_code
-                    self.not_leader = (b"haltgate-not-leader", b"1") in event.headers
-                    seconds = dict(event.headers).get(b"retry-after", b"")
-                    self.retry_after = int(seconds[:9]) if seconds.isdigit() else 0
-                    self.has_counted = _UNANSWERED_HEADER.encode() in dict(event.headers)
-                    # Duplicate headers are joined, so the result matches no accepted type.
-                    types = [value for name, value in event.headers if name == b"content-type"]
-                    self.content_type = (
-                        b",".join(types).decode("latin-1").partition(";")[0].strip().lower()
-                    )
+                    self._read_head(event)
+                elif isinstance(event, h11.InformationalResponse):
+                    self._silent_since = monotonic()
                 elif isinstance(event, h11.Data):
                     self.body += event.data
                     if len(self.body) > _MAX_BODY_BYTES:
                         raise RetryableError(f"the response exceeds {_MAX_BODY_BYTES} bytes")
                 elif isinstance(event, h11.EndOfMessage):
                     return True
-                elif not isinstance(event, h11.InformationalResponse):
+                else:
                     raise RetryableError(incomplete)
         except h11.RemoteProtocolError as error:
             raise RetryableError(
@@ -276,9 +277,26 @@ class HttpProtocol:
             ) from error
         return False
 
+    def _read_head(self, head: h11.Response) -> None:
+        def header(name: str) -> bytes:
+            # Duplicate headers are joined, so the result is no accepted type or number.
+            return b",".join(value for key, value in head.headers if key == name.encode())
+
+        self.status = head.status_code
+        self.not_leader = header("haltgate-not-leader") == b"1"
+        seconds = header("retry-after")
+        self.retry_after = int(seconds[:9]) if seconds.isdigit() else 0
+        self.has_counted = _UNANSWERED_HEADER.encode() in dict(head.headers)
+        self.content_type = header("content-type").decode("latin-1").split(";")[0].strip().lower()
+        self._checked_after_ms = header(_CHECKED_AFTER_HEADER)
+
+    def time_left(self, silence_limit: float, deadline: float) -> float:
+        """Returns the seconds left to wait for the response, or raises `TimeoutError`."""
+        return time_until(min(self._silent_since + silence_limit, deadline))
+
     def take_response(self) -> Response:
         """Returns the completed response and clears the body buffer."""
-        elapsed = monotonic() - self._sent_at
+        elapsed, checked_after_ms = monotonic() - self._sent_at, self._checked_after_ms
         response = Response(
             self.status,
             self.content_type,
@@ -290,6 +308,7 @@ class HttpProtocol:
             has_outdated_key=bool(
                 self.status == 401 and self._api_key and self._api_key.is_outdated(self._sent_key)
             ),
+            checked_after=float(checked_after_ms) / 1000 if checked_after_ms.isdigit() else 0.0,
         )
         self.body.clear()
         return response
@@ -339,6 +358,7 @@ class PrivateNodeProtocol(HttpProtocol):
             self.status, self._length = int(status.split()[1]), int(headers["content-length"])
             self.content_type = headers.get("content-type", "")
             self.has_counted = _UNANSWERED_HEADER in headers
+            self._checked_after_ms = headers.get(_CHECKED_AFTER_HEADER, "").encode()
             del self.body[: end + 4]
         if len(self.body) > (_MAX_BODY_BYTES if self._length is None else self._length):
             raise RetryableError("the response is longer than expected")
@@ -369,11 +389,13 @@ class Connection:
             self._socket = _connect_unix(endpoint.socket, timeout)
         self.http = HttpProtocol(endpoint, credentials.api_key)
 
-    def exchange(self, request: Request, timeout: float) -> Response:
-        """Sends a request and waits for the complete response."""
-        deadline = monotonic() + timeout
+    def exchange(self, request: Request, timeout: float, deadline: float) -> Response:
+        """Sends a request and waits for the complete response.
+
+        Each interim response restarts `timeout`, up to the `time.monotonic` time `deadline`.
+        """
         self.send(request, timeout)
-        while not self.receive(time_until(deadline)):
+        while not self.receive(self.http.time_left(timeout, deadline)):
             pass
         return self.http.take_response()
 

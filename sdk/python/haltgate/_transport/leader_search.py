@@ -62,7 +62,8 @@ class LeaderSearch:
             suppress(Exception),
             closing(Connection(endpoint, route, self._credentials, _PROBE_TIMEOUT)) as connection,
         ):
-            response = connection.exchange(Request("GET", _PROBE_PATH), _PROBE_TIMEOUT)
+            deadline = monotonic() + _PROBE_TIMEOUT
+            response = connection.exchange(Request("GET", _PROBE_PATH), _PROBE_TIMEOUT, deadline)
             is_leader = response.status == 200 and not response.not_leader
             # If a failure has caused a switch in the meantime, keep that choice.
             if is_leader and self._cluster.current == previous:

@@ -80,9 +80,7 @@ class RecordingClient(Haltgate):
             return response
         if not path.endswith("/calls"):
             response = self._send_to_backend(attempt)
-            # The client discards a late response and sends the report again, so do not count it.
-            is_accepted = response.status == 200 and response.elapsed <= attempt.response_timeout
-            if path.endswith("/outcome") and is_accepted:
+            if path.endswith("/outcome") and response.status == 200:
                 # The path ends with /calls/CALL_ID/outcome.
                 call = unquote(path.split("/")[-2])
                 if call in self.model_calls:

@@ -8,19 +8,18 @@ use std::time::{Duration, SystemTime};
 use haltgate_client::nonce;
 use http_body_util::BodyExt;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::{Cluster, Connection, Failure, Request, wait_for};
 use super::event::{Kind, Log};
 
 /// The time for all attempts of a request.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for the first response. It doubles after each timeout, and connecting gets twice as long.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// An ALLOW that takes longer is requested again, because a halt may have overtaken it.
+/// The time for which a node may be silent. It doubles after each timeout.
+const MAX_SILENCE: Duration = Duration::from_secs(3);
+/// An ALLOW that is older is requested again, because a halt may have overtaken it.
 const MAX_VERDICT_AGE: Duration = Duration::from_millis(500);
-const OVERLOADED: &str = "reached the limit `queue`";
-const MAX_IDLE_TIME: Duration = Duration::from_secs(28);
+const MAX_IDLE_TIME: Duration = Duration::from_secs(55);
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -50,12 +49,12 @@ impl Client {
     /// Tries the nodes in rotation, and returns the first valid response or the last failure.
     pub async fn send<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Failure> {
         let deadline = Instant::now() + TIMEOUT;
-        let (mut response_timeout, mut backoff) = (RESPONSE_TIMEOUT, MIN_BACKOFF);
+        let (mut max_silence, mut backoff) = (MAX_SILENCE, MIN_BACKOFF);
         let mut was_stale = false;
         self.failures = 0;
         loop {
             let started = SystemTime::now();
-            let failure = match self.attempt(request, response_timeout, deadline).await {
+            let failure = match self.attempt(request, max_silence, deadline).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
@@ -70,15 +69,13 @@ impl Client {
             let Some(mut retry_after) = failure.retry_after() else {
                 return Err(failure);
             };
-            if matches!(&failure, Failure::Rejected { detail, .. } if detail.contains(OVERLOADED))
-                && Instant::now() + TIMEOUT / 2 < deadline
-            {
-                retry_after = retry_after.max(MAX_BACKOFF);
-            } else {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            if !retry_after.is_zero() && started.elapsed().unwrap_or_default() > time_left {
+                return Err(failure);
+            }
+            if !matches!(failure, Failure::Rejected { status: 429, .. }) {
                 self.nodes.rotate_left(1);
-                if self.failures < self.nodes.len()
-                    && !matches!(failure, Failure::Rejected { status: 429, .. })
-                {
+                if self.failures < self.nodes.len() {
                     retry_after = Duration::ZERO;
                 }
             }
@@ -90,7 +87,7 @@ impl Client {
             sleep(pause).await;
             backoff *= 2;
             if matches!(failure, Failure::Timeout(_)) {
-                response_timeout *= 2;
+                max_silence *= 2;
             }
         }
     }
@@ -98,7 +95,7 @@ impl Client {
     async fn attempt<T: DeserializeOwned>(
         &mut self,
         request: &Request,
-        response_timeout: Duration,
+        max_silence: Duration,
         deadline: Instant,
     ) -> Result<T, Failure> {
         let after = |timeout: Duration| deadline.min(Instant::now() + timeout);
@@ -106,17 +103,23 @@ impl Client {
         let node = node.ok_or_else(|| std::io::Error::other("there are no nodes"))?;
         let mut connection = match self.idle.remove(&node) {
             Some((connection, used_at)) if used_at.elapsed() <= MAX_IDLE_TIME => connection,
-            _ => self.cluster.connect(node, after(response_timeout * 2)).await?,
+            _ => self.cluster.connect(node, after(max_silence)).await?,
         };
         let sent_at = Instant::now();
+        let progress = Arc::clone(&connection.progress);
+        let silence = async { while timeout(max_silence, progress.notified()).await.is_ok() {} };
         let exchange = async { Ok(connection.send(request).await?.collect().await?.to_bytes()) };
-        let response = wait_for("a response", after(response_timeout), exchange).await;
+        let response = tokio::select! {
+            response = wait_for("a response", deadline, exchange) => response,
+            () = silence => Err(Failure::Timeout("a sign of life")),
+        };
+        let age = sent_at.elapsed().saturating_sub(connection.checked_after);
         if matches!(response, Ok(_) | Err(Failure::Rejected { .. })) && connection.is_reusable {
             self.idle.insert(node, (connection, sent_at));
         }
         let body = response?;
         let is_allow = || String::from_utf8_lossy(&body).contains(r#""verdict":"ALLOW""#);
-        if sent_at.elapsed() > MAX_VERDICT_AGE && is_allow() {
+        if age > MAX_VERDICT_AGE && is_allow() {
             return Err(Failure::StaleVerdict);
         }
         Ok(serde_json::from_slice(&body)?)

@@ -37,8 +37,7 @@ impl Cluster {
             .with_no_client_auth();
         // Separate processes cannot resume each other's TLS sessions.
         tls.resumption = Resumption::disabled();
-        // Agents that share a key have the same fleet label, which docs/reference/http.md defines.
-        tls.alpn_protocols = vec!["http/1.1".into(), "haltgate-00000001".into()];
+        tls.alpn_protocols = vec!["http/1.1".into(), "haltgate-progress".into()];
         Ok(Self {
             nodes,
             tls: Arc::new(tls).into(),
@@ -56,6 +55,8 @@ impl Cluster {
             Ok(Connection {
                 sender,
                 is_reusable: true,
+                progress: Arc::default(),
+                checked_after: Duration::ZERO,
                 host: node.to_string(),
                 authorization: self.authorization.clone(),
             })
@@ -85,6 +86,10 @@ impl Request {
 pub struct Connection {
     /// Whether the latest response left the connection open.
     pub is_reusable: bool,
+    /// Is notified of each interim response.
+    pub progress: Arc<tokio::sync::Notify>,
+    /// The header `haltgate-checked-after-ms` of the latest response.
+    pub checked_after: Duration,
     sender: http1::SendRequest<String>,
     host: String,
     authorization: String,
@@ -107,18 +112,19 @@ impl Connection {
         if let Some(key) = &request.idempotency_key {
             builder = builder.header("idempotency-key", key);
         }
-        let message = builder.body(request.body.clone())?;
+        let mut message = builder.body(request.body.clone())?;
+        let progress = Arc::clone(&self.progress);
+        hyper::ext::on_informational(&mut message, move |_| progress.notify_waiters());
         self.sender.ready().await?;
         let (head, body) = self.sender.send_request(message).await?.into_parts();
         self.is_reusable = head.headers.get(CONNECTION).is_none_or(|value| value != "close");
+        let number = |name: &str| head.headers.get(name)?.to_str().ok()?.parse().ok();
+        self.checked_after = Duration::from_millis(number("haltgate-checked-after-ms").unwrap_or(0));
         if head.status == StatusCode::OK {
             return Ok(body);
         }
         let problem: Problem = serde_json::from_slice(&body.collect().await?.to_bytes()).unwrap_or_default();
-        let from_header = || {
-            let seconds = head.headers.get(RETRY_AFTER)?.to_str().ok()?;
-            seconds.parse().ok().map(Duration::from_secs)
-        };
+        let from_header = || number(RETRY_AFTER.as_str()).map(Duration::from_secs);
         let retry_after = problem.retry_after_ms.map(Duration::from_millis);
         Err(Failure::Rejected {
             status: head.status.as_u16(),

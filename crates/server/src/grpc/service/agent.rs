@@ -82,12 +82,7 @@ pub async fn register(
     let registered = match find_existing(state, ctx, &register, message.lookup_only).await? {
         Some(registered) => registered,
         None if message.lookup_only => return Err(session_not_found()),
-        None => {
-            let in_flight = state.admit_or_shed(ctx)?;
-            let registered = state.propose(ctx, register.clone()).await?;
-            in_flight.mark_decided();
-            registered
-        }
+        None => state.propose(ctx, register.clone()).await?,
     };
     let version = env!("CARGO_PKG_VERSION");
     Ok(haltgate_conversions::agent::register_response(

@@ -30,7 +30,7 @@ const RESPONSE_TARGET: Duration = Duration::from_millis(600);
 /// A hung node may still hold an ALLOW that was decided before the halt. This timeout makes that
 /// ALLOW harmless by the time the operator gets a response, in two ways. It is longer than
 /// [`VERDICT_AGE_MAX`], so the agent discards the verdict. It is also longer than
-/// `pre_exec::LOCAL_STATE_MAX_AGE`, so the node catches up with the leader in its final halt check.
+/// `halt_check::LOCAL_STATE_MAX_AGE`, so the node catches up with the leader in its final halt check.
 const CONFIRM_TIMEOUT_MIN: Duration = VERDICT_AGE_MAX.saturating_add(Duration::from_millis(30));
 /// The timeout of one status request to a node.
 const NODE_TIMEOUT: Duration = Duration::from_millis(300);

@@ -14,7 +14,7 @@ use haltgate_state_machine::row::Read as _;
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;
 use crate::state::cluster_access::ClusterAccess;
-use crate::verdict_pipeline::pre_exec;
+use crate::verdict_pipeline::halt_check;
 
 /// Consumes a ticket. The call may run only if the response has `redeemed` set.
 pub async fn redeem(
@@ -26,15 +26,13 @@ pub async fn redeem(
     let ticket = verify_ticket(&state.cluster, ctx, &message.authorization).await?;
     let redeem = haltgate_conversions::agent::ticket::redeem(&message, &ticket, ctx.principal())?;
     let reply = state.propose(ctx, redeem).await?;
-    if reply.refused.is_none() {
-        // A halt may have been engaged since the commit, so check again before allowing the call to
-        // run.
-        state.emergency.check()?;
-        if pre_exec::halted_since(state, ctx, &ticket.session, reply.position.halt_epoch).await? {
-            return Err(pre_exec::halted_in_flight());
-        }
+    let mut response = haltgate_conversions::agent::ticket::redeem_response(&reply);
+    if response.redeemed {
+        let (session, epoch) = (&ticket.session, response.halt_epoch);
+        let checked = halt_check::run(state, ctx, session, epoch, ctx.arrived).await?;
+        response.checked_after_ms = halt_check::checked_after_ms(ctx, checked);
     }
-    Ok(haltgate_conversions::agent::ticket::redeem_response(&reply))
+    Ok(response)
 }
 
 /// Reports whether `Redeem` would succeed now, without consuming the ticket.

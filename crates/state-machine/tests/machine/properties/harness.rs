@@ -238,10 +238,16 @@ impl Harness {
                 .map(|(key, row)| (key.clone(), row.clone()))
                 .collect()
         };
-        ensure(
-            without_clock_and_chain(before) == without_clock_and_chain(&self.rows),
-            || format!("{command:?} changed the state, although it was replayed or rejected"),
-        )
+        let (before, after) = (
+            without_clock_and_chain(before),
+            without_clock_and_chain(&self.rows),
+        );
+        ensure(before == after, || {
+            let keys = before.keys().chain(after.keys());
+            let changed = keys.filter(|key| before.get(key) != after.get(key));
+            let changes = Vec::from_iter(changed.map(|key| (key, before.get(key), after.get(key))));
+            format!("a command that was replayed or rejected changed {changes:?}: {command:?}")
+        })
     }
 }
 

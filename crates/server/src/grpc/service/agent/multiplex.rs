@@ -1,18 +1,20 @@
 //! `Multiplex`, which carries many independent PreExec and PostExec requests on one stream.
 //!
 //! Each request is admitted as if it were the unary RPC, and runs the unary handler in its own
-//! task. It therefore gets the same checks and limits, and it never waits for another request.
+//! task. It therefore gets the same checks and limits, and responses can overtake each other.
 //!
 //! A stream needs no separate limit on concurrent requests, because each request holds one of the
 //! caller's in-flight permits until its response is sent. A response can wait for a slow client, so
 //! an ALLOW is checked again when HTTP/2 is ready to send it.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _, stream};
+use haltgate_decision::SessionId;
 use haltgate_protocol::agent::report;
 use haltgate_protocol::proto::haltgate::error::v1::Error as ErrorDetail;
 use haltgate_protocol::proto::shackle::v1 as proto;
@@ -20,6 +22,7 @@ use haltgate_protocol::proto::shackle::v1::multiplex_request::Request;
 use haltgate_protocol::proto::shackle::v1::multiplex_response::Result as Outcome;
 use haltgate_protocol::rpc::Rpc;
 use haltgate_protocol::{Code, RpcError};
+use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
@@ -31,7 +34,7 @@ use crate::grpc::timeout::handler_timeout;
 use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler;
 use crate::state::ServerState;
-use crate::verdict_pipeline::pre_exec;
+use crate::verdict_pipeline::halt_check;
 
 /// A request whose response is waiting to be sent.
 struct Completed {
@@ -41,6 +44,8 @@ struct Completed {
     result: Result<Outcome, RpcError>,
     /// The context, which holds the in-flight permit. It is `None` if the request was not admitted.
     ctx: Option<RequestContext>,
+    /// When this node caught up with the leader, if the response has had to wait for that.
+    caught_up: Option<Instant>,
 }
 
 /// Serves a stream. After the client closes it or the node starts to shut down, the stream ends as
@@ -99,9 +104,10 @@ async fn read(
                 received,
                 result,
                 ctx,
+                caught_up: None,
             })
         };
-        match state.admit(Some(caller), rpc, timeout) {
+        match state.admit(Some(caller), rpc, timeout, message.encoded_len()) {
             Ok(ctx) => {
                 let (state, queue) = (Arc::clone(state), queue.clone());
                 fair_scheduler::spawn(async move {
@@ -128,13 +134,19 @@ async fn handle(
     request: Option<Request>,
 ) -> Result<Outcome, RpcError> {
     let result = match request {
-        Some(Request::PreExec(call)) => agent::pre_exec(state, ctx, call).await.map(Outcome::PreExec),
-        Some(Request::PostExec(report)) => agent::post_exec(state, ctx, report).await.map(|response| {
-            Outcome::PostExec(proto::PostExecResult {
-                charged_nanos: report::charged(response.metadata()).map_or(0, |charged| charged.nanos()),
-                warnings: report::warnings(response.metadata()),
+        Some(Request::PreExec(call)) => {
+            let handling = pin!(agent::pre_exec(state, ctx, call));
+            state.serve(ctx, handling).await.map(Outcome::PreExec)
+        }
+        Some(Request::PostExec(report)) => {
+            let handling = pin!(agent::post_exec(state, ctx, report));
+            state.serve(ctx, handling).await.map(|response| {
+                Outcome::PostExec(proto::PostExecResult {
+                    charged_nanos: report::charged(response.metadata()).map_or(0, |charged| charged.nanos()),
+                    warnings: report::warnings(response.metadata()),
+                })
             })
-        }),
+        }
         None => Err(RpcError::new(
             Code::InvalidRequest,
             "the message contains no request; set pre_exec or post_exec",
@@ -195,9 +207,7 @@ impl Responses {
             fair_scheduler::spawn(async move {
                 next.revalidate(&state).await;
                 // The node has now caught up, so the repeated check can use the local state.
-                if let Some(ctx) = &mut next.ctx {
-                    ctx.arrived = Instant::now();
-                }
+                next.caught_up = Some(Instant::now());
                 let _sent = sender.send(next);
             });
         }
@@ -225,10 +235,25 @@ impl Completed {
 
     /// Replaces an ALLOW with an error if it may no longer be sent.
     async fn revalidate(&mut self, state: &ServerState) {
-        if let (Ok(Outcome::PreExec(verdict)), Some(ctx)) = (&self.result, &self.ctx)
-            && let Err(failure) = pre_exec::revalidate(state, ctx, verdict).await
-        {
-            self.result = Err(failure);
+        let (Ok(Outcome::PreExec(verdict)), Some(ctx)) = (&mut self.result, &self.ctx) else {
+            return;
+        };
+        if verdict.verdict() != proto::Verdict::Allow {
+            return;
+        }
+        let reported = ctx.arrived + Duration::from_millis(verdict.checked_after_ms);
+        let trusted_since = self.caught_up.unwrap_or(reported);
+        let check = async {
+            state.admission.authenticate(&ctx.caller)?;
+            let session = SessionId::parse(&verdict.session_id).map_err(RpcError::internal)?;
+            halt_check::run(state, ctx, &session, verdict.halt_epoch, trusted_since).await
+        };
+        match check.await {
+            Ok(checked) if checked > trusted_since => {
+                verdict.checked_after_ms = halt_check::checked_after_ms(ctx, checked);
+            }
+            Ok(_) => {}
+            Err(failure) => self.result = Err(failure),
         }
     }
 }

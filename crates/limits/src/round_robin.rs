@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// A set of FIFO queues, one per owner, that are served in rotation.
 #[derive(Debug)]
-pub(crate) struct RoundRobinQueue<K, T> {
+pub struct RoundRobinQueue<K, T> {
     queues: BTreeMap<K, OwnerQueue<T>>,
     /// The owners that have queued items, in the order in which they will be served.
     rotation: VecDeque<K>,
-    /// A logical clock, which counts the calls to `tick`. The batcher advances it once per batch.
+    /// A logical clock, which counts the calls to `tick`.
     ticks: u64,
 }
 
@@ -24,15 +24,18 @@ struct OwnerQueue<T> {
 /// The minimum number of ticks after which an idle owner is forgotten.
 const IDLE_TICKS: u64 = 256;
 
-impl<K: Ord + Clone, T> RoundRobinQueue<K, T> {
-    pub const fn new() -> Self {
+impl<K, T> Default for RoundRobinQueue<K, T> {
+    fn default() -> Self {
         Self {
             queues: BTreeMap::new(),
             rotation: VecDeque::new(),
             ticks: 0,
         }
     }
+}
 
+impl<K: Ord + Clone, T> RoundRobinQueue<K, T> {
+    /// Adds an item behind the owner's other items.
     pub fn push(&mut self, owner: K, item: T) {
         let ticks = self.ticks;
         let queue = self.queues.entry(owner.clone()).or_insert_with(|| OwnerQueue {
@@ -46,6 +49,7 @@ impl<K: Ord + Clone, T> RoundRobinQueue<K, T> {
         queue.items.push_back(item);
     }
 
+    /// Returns whether no item is queued.
     pub fn is_empty(&self) -> bool {
         self.rotation.is_empty()
     }
@@ -93,7 +97,7 @@ mod tests {
 
     #[test]
     fn backlog_of_one_owner_does_not_delay_another() {
-        let mut queue = RoundRobinQueue::new();
+        let mut queue = RoundRobinQueue::default();
         for number in 0..1_000 {
             queue.push("acme", number);
         }
@@ -109,7 +113,7 @@ mod tests {
 
     #[test]
     fn idle_owner_is_forgotten() {
-        let mut queue = RoundRobinQueue::new();
+        let mut queue = RoundRobinQueue::default();
         queue.push("acme", 1);
         queue.push("globex", 2);
         assert_eq!(
