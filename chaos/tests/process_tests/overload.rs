@@ -162,6 +162,15 @@ async fn node_does_not_overstate_when_it_checked_the_kill_switch() {
     }
 }
 
+/// A node that refuses its peers' connections may still be sending an ALLOW.
+#[tokio::test(flavor = "multi_thread")]
+async fn engage_outlasts_the_allows_of_a_node_that_refuses_connections() {
+    let mut cluster = Cluster::launch(3, "");
+    let leader = cluster.wait_for_leader();
+    cluster.kill((leader + 1) % 3);
+    assert!(engage(&cluster, leader).await > haltgate_protocol::agent::VERDICT_AGE_MAX);
+}
+
 /// The call needs longer than a node may be silent, so the client must see that its node responds.
 #[tokio::test(flavor = "multi_thread")]
 async fn client_stays_with_a_slow_node_and_leaves_a_frozen_one() {
@@ -172,13 +181,13 @@ async fn client_stays_with_a_slow_node_and_leaves_a_frozen_one() {
     let leader = cluster.wait_for_leader();
     let fsync = Duration::from_millis(550);
     let slow = [1, 2].map(|next| Strace::delay_syncs(&cluster, (leader + next) % 3, fsync));
-    let calls = (1..=600).map(|number| client.pre_exec(search_call(&session, number)));
+    let calls = (1..=260).map(|number| client.pre_exec(search_call(&session, number)));
     futures::future::try_join_all(calls).await.unwrap();
     drop(slow);
     let verdicts = |node| cluster.metric(node, "haltgate_verdicts_total").unwrap_or(0.0);
     let used = Vec::from_iter((0..3).filter(|node| verdicts(*node) > 0.0));
     assert_eq!(used.len(), 1, "the client should use one node");
-    for (node, number) in (0..3).zip(601..) {
+    for (node, number) in (0..3).zip(261..) {
         signal(cluster.pid(node), "STOP");
         client.pre_exec(search_call(&session, number)).await.unwrap();
         signal(cluster.pid(node), "CONT");

@@ -274,11 +274,11 @@ impl Client {
     async fn send<M: Unary>(&self, message: &M, timeout: Duration) -> Result<Response<M::Reply>, Status> {
         let authorization = self.authorization.as_ref();
         let policy = self.retry_policy(timeout);
-        // The `const` block ensures that `call_frequent` is compiled only for these RPCs.
+        // The `const` block ensures that `call_for_tool` is compiled only for these RPCs.
         let mut response = if const { matches!(M::RPC, Rpc::PreExec | Rpc::PostExec | Rpc::Redeem) } {
             let is_multiplexed = self.is_multiplexed && M::RPC != Rpc::Redeem;
             self.pool
-                .call_frequent(authorization, message, policy, is_multiplexed)
+                .call_for_tool(authorization, message, policy, is_multiplexed)
                 .await?
         } else {
             self.pool.call_as(authorization, message, policy).await?

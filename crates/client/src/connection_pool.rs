@@ -399,7 +399,7 @@ impl Pool {
 
     /// Works like [`Pool::call_as`] for the requests of a tool call. They can use a stream, and an
     /// ALLOW that is too old is requested again.
-    pub(crate) async fn call_frequent<M: Unary>(
+    pub(crate) async fn call_for_tool<M: Unary>(
         &self,
         authorization: Authorization<'_>,
         message: &M,
@@ -577,7 +577,7 @@ impl Pool {
             let node = chosen.unwrap_or_else(|| self.preferred.load(Ordering::Relaxed));
             let (opened, connection) = self.connection(node);
             let remaining = deadline.saturating_duration_since(Instant::now());
-            // A limit that ends before the first probe cannot be extended.
+            // Probing helps only if the first probe is sent before `silence_max` ends.
             let is_probed = policy.waits_for_slow_node && silence_max > PROGRESS_INTERVAL;
             let has_alternative = self.endpoints.len() > 1;
             let attempt_timeout = match has_alternative && !is_probed {
@@ -625,7 +625,7 @@ impl Pool {
                 Ok(Err(status)) => status,
                 Err(()) => Status::unavailable("request timed out"),
             };
-            // A node reports a timeout slightly before it ends.
+            // Any slow failure counts, because the node's timeout error can arrive just before ours.
             if started.elapsed() > silence_max / 2 {
                 silence_max = silence_max.saturating_mul(2);
             }

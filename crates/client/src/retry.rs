@@ -17,7 +17,8 @@ use crate::leader_search::probe;
 pub(crate) struct RetryPolicy {
     /// The time for all attempts.
     pub timeout: Duration,
-    /// The time for which a node may be silent before the next one is tried. It doubles each time.
+    /// The time for which a node may be silent before the next one is tried. It doubles after
+    /// each timeout.
     pub silence_max: Duration,
     /// Whether to wait longer than that for a node that answers probes. This is safe for agents,
     /// because a stuck node returns an error to them.

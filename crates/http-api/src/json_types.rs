@@ -171,6 +171,15 @@ pub fn non_empty(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
+/// A response that can let a tool run. Its header says when the node last checked the kill switch.
+pub type Checked<T> = ([(&'static str, u64); 1], axum::Json<T>);
+
+/// Adds the header `haltgate-checked-after-ms` to a response.
+pub fn checked<T>(after: std::time::Duration, body: T) -> Checked<T> {
+    let millis = u64::try_from(after.as_millis()).unwrap_or(0);
+    ([("haltgate-checked-after-ms", millis)], axum::Json(body))
+}
+
 #[cfg(test)]
 mod tests {
     use super::Count;

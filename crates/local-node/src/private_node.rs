@@ -59,8 +59,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for a data directory whose previous node may still be shutting down.
 const DATA_DIR_TIMEOUT: Duration = Duration::from_secs(2);
 const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The timeout of the proxy's requests to the node, which can be slow on a busy laptop.
-const PROXY_RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// The only variable that overrides the configuration. It selects the calls that are recorded.
 const RECORDING_VARIABLE: &str = "HALTGATE_GUARD_AUDIT_RECORD_ARGUMENTS";
 
@@ -211,7 +209,7 @@ async fn start(options: &Options, dir: &Path) -> Result<(PrivateNode, ProxyHandl
         .map_err(CliError::failure)?;
     let url = format!("unix://{}", dir.join("agent.sock").display());
     let client = Client::connect(&[url], Path::new("")).map_err(CliError::failure)?;
-    let client = client.timeout(PROXY_RPC_TIMEOUT);
+    let client = client.timeout(haltgate_client::remote::AGENT_RPC_TIMEOUT);
     let proxy_config = haltgate_proxy::Config {
         has_free_local_models: true,
         ..haltgate_proxy::Config::private()

@@ -85,13 +85,12 @@ impl<'a> Json<'a> {
             return bytes.len();
         }
         // The tree copies the keys, and its users copy the strings.
-        let (mut size, mut in_string, mut bytes) = (bytes.len(), false, bytes.iter());
-        while let Some(byte) = bytes.next() {
+        let (mut size, mut rest) = (bytes.len(), bytes);
+        while let Some(byte) = rest.split_off_first() {
             match byte {
-                b'"' => in_string = !in_string,
-                b'\\' => _ = bytes.next(),
-                b'{' if !in_string => size += OBJECT_BYTES,
-                b'[' | b',' if !in_string => size += ELEMENT_BYTES,
+                b'"' => rest = after_string(rest),
+                b'{' => size += OBJECT_BYTES,
+                b'[' | b',' => size += ELEMENT_BYTES,
                 _ => {}
             }
         }
@@ -360,4 +359,16 @@ impl<'a> Visitor<'a> for &mut Parser {
         }
         Ok(Json::Object(Box::new(members)))
     }
+}
+
+/// Returns the bytes after the closing quote of a string, which can be an image of many megabytes.
+fn after_string(mut rest: &[u8]) -> &[u8] {
+    while let Some(end) = memchr::memchr2(b'"', b'\\', rest) {
+        match rest.get(end..) {
+            Some([b'"', after @ ..]) => return after,
+            Some([_backslash, _escaped, after @ ..]) => rest = after,
+            _ => break,
+        }
+    }
+    &[]
 }

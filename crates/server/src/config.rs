@@ -221,7 +221,7 @@ section! { "limits" LimitsSection
     /// suggests 1,000. There is none by default, because many workers can share a session.
     calls_per_second_per_session: u32 = 0;
     /// The maximum number of agent requests in flight on this node, including those that wait for
-    /// their turn. Each 4 KiB of a request count as one more. Admin requests are exempt.
+    /// their turn. A request counts as one, plus one for each 4 KiB. Admin requests are exempt.
     in_flight: usize = 16_384;
     /// The maximum number of client connections on all ports together, and of open response
     /// streams. The default bounds their memory. The limit on open files can allow fewer connections.

@@ -203,14 +203,15 @@ impl ServerState {
         let stall_timeout = ctx.time_left().max(default_deadline) / 3;
         let (mut applied, mut applied_at) = (self.node.progress().applied_index, ctx.arrived);
         loop {
-            if let Ok(result) = tokio::time::timeout(stall_timeout / 8, &mut serving).await {
+            if let Ok(result) = tokio::time::timeout(stall_timeout / 2, &mut serving).await {
                 return result;
             }
             let latest = self.node.progress().applied_index;
             if latest > applied {
                 (applied, applied_at) = (latest, Instant::now());
             } else if applied_at.elapsed() >= stall_timeout {
-                return Err(self.cluster.unavailable(&Unavailable::Deadline));
+                // Without a retry delay, the client tries another node at once.
+                return Err(self.cluster.unavailable(&Unavailable::Deadline).retry_after_ms(0));
             }
         }
     }

@@ -108,7 +108,8 @@ pub(crate) type ApplyResult<T = Reply> = Result<T, ApplyError>;
 ///
 /// INVARIANT: a handler finishes all checks before it saves anything, because there is no rollback.
 /// A refused command changes nothing, except that it counts toward its organization's disk share
-/// and that an authorization failure adds an audit entry.
+/// and that an authorization failure adds an audit entry. A refused call can also have withdrawn the
+/// approval requests of a released pause.
 pub(crate) struct ApplyContext<'t> {
     pub rows: &'t mut dyn RowsMut,
     /// Whether the cluster is initialized.

@@ -75,8 +75,8 @@ export class Transport {
   #current: number;
   /** The clients of a failed node must not all move to the same one. */
   readonly #direction = Math.random() < 0.5 ? 1 : -1;
-  /** The time of the latest interim or final response. */
-  #heardAt = -Infinity;
+  /** The time of each endpoint's latest interim or final response. */
+  readonly #heardAt = new Map<Endpoint, number>();
   #leaderHints = 0;
   #hintWindowEnd = 0;
   #nextSearchAt = 0;
@@ -88,7 +88,7 @@ export class Transport {
   ) {
     this.timeoutMs = timeoutMs ?? TIMEOUT_MS;
     this.reportWaitMs = timeoutMs ? timeoutMs / 4 : REPORT_WAIT_MS;
-    this.#maxVerdictAgeMs = timeoutMs ? timeoutMs / 4 : MAX_VERDICT_AGE_MS;
+    this.#maxVerdictAgeMs = Math.max((timeoutMs ?? 0) / 4, MAX_VERDICT_AGE_MS);
     this.#current = Math.floor(Math.random() * connections.endpoints.length);
   }
 
@@ -194,7 +194,8 @@ export class Transport {
     const isLocal = this.connections.endpoints.length === 1 && endpoint.socketPath;
     // While a request waits for a free connection, other responses show that the node is alive.
     let isSent = false;
-    const isAlive = () => !isSent && performance.now() - this.#heardAt < silenceMs;
+    const isAlive = () =>
+      !isSent && performance.now() - (this.#heardAt.get(endpoint) ?? -Infinity) < silenceMs;
     const expire = () =>
       (isLocal || isAlive()) && performance.now() < deadline ? allow(silenceMs) : abort();
     let timer: NodeJS.Timeout | undefined;
@@ -221,13 +222,13 @@ export class Transport {
       restartTimer();
     };
     const onInterim = () => {
-      this.#heardAt = performance.now();
+      this.#heardAt.set(endpoint, performance.now());
       restartTimer();
     };
     const exchange = async () => {
       const { signal } = controller;
       const response = await this.connections.fetch(endpoint, outgoing, signal, onSend, onInterim);
-      this.#heardAt = performance.now();
+      this.#heardAt.set(endpoint, performance.now());
       return [response, await readText(response)] as const;
     };
     request.signal?.addEventListener("abort", abort);

@@ -392,8 +392,7 @@ fn verdict(response: sp::PreExecResponse) -> Verdict {
     }
 }
 
-/// Returns whether the call was shed because of overload. A full queue returns a retry delay of at
-/// most 100 ms, but an unreachable or leaderless node does not.
+/// Returns whether the call failed because of overload. Only then is the retry delay at most 100 ms.
 fn is_overload(code: tonic::Code, retry_after_ms: u64) -> bool {
     code == tonic::Code::Unavailable && (1..=100).contains(&retry_after_ms)
 }

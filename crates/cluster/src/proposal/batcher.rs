@@ -46,8 +46,8 @@ const MAX_IN_FLIGHT: usize = 3;
 /// After an entry, the leader waits for more calls for as long as that entry took, up to this limit.
 /// A busy leader therefore writes fewer and larger entries.
 const MAX_LINGER: Duration = Duration::from_millis(5);
-/// There is no delay after an entry with fewer commands than this. One agent's call and its report
-/// of the previous call are therefore not slowed.
+/// There is no delay after an entry with fewer commands than this. A single agent sends at most
+/// two at once, so it is never delayed.
 const LINGER_MIN_COMMANDS: usize = 3;
 /// The capacity of the call queue in commands. It is more than the nodes of a cluster work on at a
 /// time, so calls normally wait at their entrances instead of being rejected here.
@@ -283,15 +283,8 @@ impl Batcher {
 /// commit and apply. Returns `None` if the entry was small or full, or if the delay is below the
 /// timer's resolution of 1 ms.
 fn linger(commands: usize, duration: Duration) -> Option<Duration> {
-    static TUNE: std::sync::LazyLock<(usize, Duration)> = std::sync::LazyLock::new(|| {
-        (
-            std::env::var("TUNE_MIN").map_or(LINGER_MIN_COMMANDS, |v| v.parse().unwrap_or(1)),
-            std::env::var("TUNE_LINGER")
-                .map_or(MAX_LINGER, |v| Duration::from_millis(v.parse().unwrap_or(1))),
-        )
-    });
-    let delay = duration.min(TUNE.1);
-    let is_partial = (TUNE.0..MAX_BATCH_COMMANDS).contains(&commands);
+    let delay = duration.min(MAX_LINGER);
+    let is_partial = (LINGER_MIN_COMMANDS..MAX_BATCH_COMMANDS).contains(&commands);
     (is_partial && delay >= Duration::from_millis(1)).then_some(delay)
 }
 

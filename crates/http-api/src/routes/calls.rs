@@ -11,7 +11,6 @@ use std::collections::HashMap;
 use std::mem::take;
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::Path;
 use haltgate_decision::denial_text::{ALTERNATIVE_LABEL, omit_repeated_name};
 use haltgate_guarded_call::{Attempt, Step};
@@ -25,7 +24,9 @@ use utoipa::ToSchema;
 
 use crate::extract::json::Body;
 use crate::extract::{Query, Wait};
-use crate::json_types::{Amount, Count, Price, Uint64String, deserialize_unique_map, non_empty, time};
+use crate::json_types::{
+    Amount, Checked, Count, Price, Uint64String, checked, deserialize_unique_map, non_empty, time,
+};
 use crate::problem_details::{Problem, ProblemDetails};
 use crate::routes::approvals::{self, Successor};
 use crate::routes::budgets::CallerBalance;
@@ -354,8 +355,9 @@ pub struct Decision {
     /// The caller's next step: run the call, wait or deny it.
     #[serde(skip)]
     pub step: Step,
+    /// A time no later than the start of the node's last check of the kill switch.
     #[serde(skip)]
-    checked_after_ms: u64,
+    checked_at: Instant,
     /// A human-readable explanation. Its wording may change.
     pub message: String,
     /// The text to give to the model instead of the tool's result. It is null if the verdict is
@@ -430,13 +432,14 @@ pub async fn decide_call(
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
 ) -> Result<Checked<Decision>, Problem> {
+    let arrived = Instant::now();
     call.check_kind()?;
     let request_id = client.required_request_id()?;
     let wait = wait.duration()?;
     let session = sessions::find_or_open(&client, call.take_session_fields()).await?;
     let request = call.into_request(session, request_id);
     let decision = decide(&client, wait, request).await?;
-    Ok(checked(decision.checked_after_ms, decision))
+    Ok(checked(decision.checked_at - arrived, decision))
 }
 
 /// Decide a tool call or model call in an existing session
@@ -452,18 +455,12 @@ pub async fn decide_session_call(
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
 ) -> Result<Checked<Decision>, Problem> {
+    let arrived = Instant::now();
     call.check_kind()?;
     reject_session_fields(&call.take_session_fields())?;
     let request = call.into_request(session, client.required_request_id()?);
     let decision = decide(&client, wait.duration()?, request).await?;
-    Ok(checked(decision.checked_after_ms, decision))
-}
-
-/// A response that can let a tool run. Its header says when the node last checked the kill switch.
-pub type Checked<T> = ([(&'static str, u64); 1], Json<T>);
-
-pub const fn checked<T>(checked_after_ms: u64, body: T) -> Checked<T> {
-    ([("haltgate-checked-after-ms", checked_after_ms)], Json(body))
+    Ok(checked(decision.checked_at - arrived, decision))
 }
 
 /// Sends a PreExec request. If the verdict is HITL, it waits up to `wait` for the approver's
@@ -477,6 +474,7 @@ pub async fn decide(
     haltgate_protocol::agent::check_params_size(&request.params_json)?;
     let mut attempt = Attempt::new(request);
     loop {
+        let sent_at = Instant::now();
         let response = client.call(attempt.request().clone()).await?;
         let step = attempt.on_response(&response);
         // If the wait times out, this node shuts down or a pause holds back an approved call, return
@@ -491,7 +489,7 @@ pub async fn decide(
             }
         }
         let approval = approval_details(client, &response).await?;
-        return Ok(to_decision(response, approval, &attempt, step));
+        return Ok(to_decision(response, sent_at, approval, &attempt, step));
     }
 }
 
@@ -591,6 +589,7 @@ pub fn refusal(response: &proto::PreExecResponse) -> Decision {
     let step = attempt.on_response(response);
     to_decision(
         response.clone(),
+        Instant::now(),
         proto::WaitApprovalResponse::default(),
         &attempt,
         step,
@@ -599,6 +598,7 @@ pub fn refusal(response: &proto::PreExecResponse) -> Decision {
 
 fn to_decision(
     response: proto::PreExecResponse,
+    sent_at: Instant,
     approval: proto::WaitApprovalResponse,
     attempt: &Attempt,
     step: Step,
@@ -612,7 +612,7 @@ fn to_decision(
         verdict: verdict.as_str_name(),
         model_message: model_message(&response, &approval),
         step,
-        checked_after_ms: response.checked_after_ms,
+        checked_at: sent_at + Duration::from_millis(response.checked_after_ms).min(sent_at.elapsed()),
         reason: response.reason,
         reason_class: class.trim_start_matches("REASON_CLASS_").to_lowercase(),
         message: response.human_readable_reason,

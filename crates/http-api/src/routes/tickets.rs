@@ -1,5 +1,7 @@
 //! Redeems and verifies tickets.
 
+use std::time::Duration;
+
 use axum::Json;
 use base64ct::{Base64, Encoding as _};
 use haltgate_protocol::ValidationError;
@@ -8,9 +10,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::extract::json::Body;
-use crate::json_types::non_empty;
+use crate::json_types::{Checked, checked, non_empty};
 use crate::problem_details::{Problem, ProblemDetails};
-use crate::routes::calls::{Checked, checked};
 use crate::rpc_client::CallerClient;
 
 /// A ticket from an ALLOW decision.
@@ -61,7 +62,7 @@ pub async fn redeem_ticket(
         replayed: response.replayed,
         reason: non_empty(response.reason),
     };
-    Ok(checked(response.checked_after_ms, body))
+    Ok(checked(Duration::from_millis(response.checked_after_ms), body))
 }
 
 /// Verify a ticket

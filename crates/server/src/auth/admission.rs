@@ -28,7 +28,7 @@ use crate::limits::connections::ConnectionTable;
 use crate::limits::pools::Pools;
 use crate::telemetry::metrics::Metrics;
 
-/// A request counts once against `limits.in_flight`, and once more for each part of this size. Its
+/// A request counts as one against `limits.in_flight`, plus one for each part of this size. Its
 /// parsed form can be 16 times as large, so the default limit allows for 1 GiB.
 const BYTES_PER_PERMIT: usize = 4 << 10;
 

@@ -16,12 +16,14 @@ use haltgate_protocol::rpc::Rpc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// The slots for each CPU. With two CPUs on each of three nodes, they fill a log entry.
-const SLOTS_PER_CPU: usize = 64;
+/// The slots for each CPU. Three nodes with two CPUs each then admit enough calls to fill a log entry.
+/// Many more slots would let ALLOWs grow too old while they wait for a CPU.
+const SLOTS_PER_CPU: usize = 48;
 
-/// The queues of a node. Reports have their own, so they never wait behind new calls.
+/// The queues of a node. Reports and the lookups of their sessions never wait behind new calls.
 #[derive(Debug)]
 pub struct Entrance {
+    sessions: Queue,
     calls: Queue,
     reports: Queue,
 }
@@ -30,8 +32,9 @@ impl Entrance {
     pub fn new() -> Self {
         // With more slots, the nodes of a cluster together could fill the leader's queue.
         let cpus = std::thread::available_parallelism().map_or(2, |cpus| cpus.get().clamp(2, 8));
-        let slots = cpus * std::env::var("TUNE_SLOTS").map_or(SLOTS_PER_CPU, |v| v.parse().unwrap_or(1));
+        let slots = cpus * SLOTS_PER_CPU;
         Self {
+            sessions: Queue::new(slots),
             calls: Queue::new(slots),
             reports: Queue::new(slots),
         }
@@ -40,7 +43,8 @@ impl Entrance {
     /// Returns the queue of an RPC. Halts, events and heartbeats have none.
     pub const fn queue_for(&self, rpc: Rpc) -> Option<&Queue> {
         match rpc {
-            Rpc::Register | Rpc::PreExec | Rpc::Redeem => Some(&self.calls),
+            Rpc::Register => Some(&self.sessions),
+            Rpc::PreExec | Rpc::Redeem => Some(&self.calls),
             Rpc::PostExec | Rpc::EndSession => Some(&self.reports),
             _ => None,
         }
@@ -86,7 +90,7 @@ impl Queue {
         };
         slot.permit = Some(match self.acquire_or_join(key) {
             Ok(permit) => permit,
-            Err(turn) => tokio::time::timeout(timeout, turn).await.ok()?.ok()?,
+            Err(receiver) => tokio::time::timeout(timeout, receiver).await.ok()?.ok()?,
         });
         Some(slot)
     }
@@ -122,7 +126,7 @@ impl Queue {
             match self.slots.try_acquire(key, 1) {
                 Some(permit) => {
                     // If the caller has left, this drops the permit.
-                    let _sent = organization.requests.pop().map(|(_, turn)| turn.send(permit));
+                    let _sent = organization.requests.pop().map(|(_, sender)| sender.send(permit));
                     organization.requests.tick();
                     blocked = 0;
                 }

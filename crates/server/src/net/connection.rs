@@ -316,13 +316,13 @@ async fn serve_connection<I, S, B>(
         request.extensions_mut().insert(Arc::clone(caller));
         request.extensions_mut().insert(Arc::clone(&state));
         let state = Arc::clone(&state);
-        let is_reported = state.wants_progress && request.version() == Version::HTTP_11;
+        let sends_progress = state.wants_progress && request.version() == Version::HTTP_11;
         let mut large_body = None;
         let response = service.clone().oneshot(request.map(|body| match is_http1 {
             true => Body::new(DrainOnDrop::new(body, &mut large_body)),
             false => Body::new(body),
         }));
-        let response = Progress::report(is_reported.then(|| progress.clone()), response);
+        let response = Progress::report(sends_progress.then(|| progress.clone()), response);
         response.map_ok(move |mut response: Response<B>| {
             // Hyper can write the response before the loop below starts the shutdown.
             let is_closing = state.is_closing.load(Ordering::Relaxed);

@@ -85,10 +85,9 @@ impl ClusterAccess {
             Unavailable::Storage(_) if self.node.check_disk_space().is_err() => {
                 return self.disk_limit_reached(&unavailable.to_string());
             }
-            Unavailable::NoClock => 50,
+            Unavailable::NoClock | Unavailable::Deadline => 50,
             Unavailable::NoLeader | Unavailable::NoQuorum => self.election_min_ms,
-            Unavailable::Deadline
-            | Unavailable::LeaderChanged
+            Unavailable::LeaderChanged
             | Unavailable::TooLarge { .. }
             | Unavailable::Storage(_)
             | Unavailable::OutOfService(_)

@@ -62,7 +62,7 @@ pub async fn pre_exec(
     state.check_session_owner(ctx, &request.call.session).await?;
     let is_dry_run = request.dry_run;
     // The state machine checks the halts, so a proposal is also a check that a quorum confirms.
-    let mut checked = Instant::now();
+    let mut checked_at = Instant::now();
     let reply = if is_dry_run {
         let dry_run = |view: &StateView<'_>| {
             let rules = evaluate_rules(state, view, &request)?;
@@ -72,7 +72,9 @@ pub async fn pre_exec(
     } else {
         let reply = decide(state, ctx, &request).await?;
         if reply.verdict == Verdict::Allow {
-            checked = halt_check::run(state, ctx, &reply.session, reply.position.halt_epoch, checked).await?;
+            checked_at =
+                halt_check::recheck(state, ctx, &reply.session, reply.position.halt_epoch, checked_at)
+                    .await?;
         }
         if reply.verdict == Verdict::Hitl {
             // This also records the arguments.
@@ -84,7 +86,7 @@ pub async fn pre_exec(
     };
     let response = proto::PreExecResponse {
         request_id: message.request_id,
-        checked_after_ms: halt_check::checked_after_ms(ctx, checked),
+        checked_after_ms: halt_check::checked_after_ms(ctx, checked_at),
         approval_expires_at_ns: approval_expiry(&state.cluster, ctx, &reply).await?,
         ..signed_response(&state.cluster, &reply)?
     };

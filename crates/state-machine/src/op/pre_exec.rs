@@ -341,6 +341,7 @@ fn tool_demand(call: &PreExec, path: &GuardPath, evaluation: &RuleEvaluation, is
 /// While the kill switch is in pause mode, every call needs an approval. Once the pause is
 /// released, no approver has a reason to decide on those approvals. If they could block this call,
 /// they are *withdrawn* first: each approval is canceled, and its call becomes a transient denial.
+/// They stay withdrawn even if this call is refused.
 fn look_up(
     ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -361,13 +362,6 @@ fn look_up(
             .any(|approval| approval.call_number == stored.id.1),
     };
     if !is_affected {
-        return Ok(found);
-    }
-    // A call that is refused or must be reevaluated must not change any state.
-    let path = GuardPath::for_session(&*ctx.rows, session)?;
-    let attributes = CallAttributes::new(session, &path, Some(call));
-    let budgets = match_budgets(ctx, &attributes, &attributes.index_roots(&*ctx.rows)?, call)?;
-    if !is_up_to_date(&path, &budgets, call) {
         return Ok(found);
     }
     approval::withdraw(ctx, session, obsolete)?;

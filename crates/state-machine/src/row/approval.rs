@@ -152,7 +152,7 @@ pub const OPEN_APPROVALS_MAX: usize = 64;
 impl Approval {
     /// Returns whether the kill switch's pause mode caused this request and no approver has decided
     /// on it yet.
-    pub(crate) fn is_waiting_on_pause(&self) -> bool {
+    pub fn is_waiting_on_pause(&self) -> bool {
         self.status.is_open() && matches!(self.reason, Reason::RunHalted(_))
     }
 

@@ -34,8 +34,8 @@ haltgate_decision::stored! {
         7 Session(SessionStatus, CommitPosition),
         /// Timers were fired. The value is true if more timers are due.
         8 TimersFired(bool),
-        /// The command was refused. It changed nothing, except that an authorization failure is
-        /// audited.
+        /// The command was refused. It had no effect of its own, except that an authorization failure
+        /// is audited.
         9 Refused(Refusal),
         /// A decision on an approval was recorded.
         10 Approval(ApprovalReply),

@@ -116,7 +116,7 @@ class Cluster:
         # A private node or a sidecar sends no interim responses, and has no alternative.
         is_local = len(self.endpoints) == 1 and self.endpoints[0].socket
         self._silence_limit = math.inf if is_local else self.timeout * _SILENCE_SHARE
-        self._max_verdict_age = timeout / 4 if timeout else _MAX_VERDICT_AGE
+        self._max_verdict_age = max((timeout or 0) / 4, _MAX_VERDICT_AGE)
         self._max_loop_delay = timeout or _MAX_LOOP_DELAY
         # The clients of a failed node must not all move to the same one.
         self._direction = random.choice((1, -1))

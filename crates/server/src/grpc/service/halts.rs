@@ -115,7 +115,7 @@ pub async fn list(
     })
 }
 
-/// Polls the nodes until every reachable one has applied `epoch` or the time is up. The result
+/// Polls the nodes until every one has applied `epoch` or the time is up. The result
 /// contains only the epochs that the nodes themselves reported.
 ///
 /// The time is up `RESPONSE_TARGET` after `started`. If committing the change used most of that
@@ -130,10 +130,13 @@ pub async fn confirm(
     loop {
         let left = until.saturating_duration_since(Instant::now());
         let nodes = node.membership().poll(CONFIRM_TIMEOUT_MIN.min(left)).await;
-        let behind = nodes
-            .iter()
-            .any(|node| node.halt_epoch.is_some_and(|applied| applied < epoch));
-        if !behind || Instant::now() + POLL_INTERVAL >= until {
+        let applied = || nodes.iter().map(|node| node.halt_epoch);
+        let is_behind = applied().flatten().any(|applied| applied < epoch);
+        if !is_behind || Instant::now() + POLL_INTERVAL >= until {
+            // A node that refuses this node's connections may still reach its agents.
+            if is_behind || applied().any(|applied| applied.is_none()) {
+                tokio::time::sleep_until(until.into()).await;
+            }
             return node_epochs(nodes, &node.status());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

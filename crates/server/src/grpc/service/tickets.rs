@@ -29,8 +29,8 @@ pub async fn redeem(
     let mut response = haltgate_conversions::agent::ticket::redeem_response(&reply);
     if response.redeemed {
         let (session, epoch) = (&ticket.session, response.halt_epoch);
-        let checked = halt_check::run(state, ctx, session, epoch, ctx.arrived).await?;
-        response.checked_after_ms = halt_check::checked_after_ms(ctx, checked);
+        let checked_at = halt_check::recheck(state, ctx, session, epoch, ctx.arrived).await?;
+        response.checked_after_ms = halt_check::checked_after_ms(ctx, checked_at);
     }
     Ok(response)
 }

@@ -5,7 +5,7 @@
 use haltgate_audit::Entry;
 use haltgate_decision::SessionId;
 use haltgate_state_machine::command::{ControlSession, Release, ResetLatch, SessionAction};
-use haltgate_state_machine::row::{BalanceId, Key, Row, Session};
+use haltgate_state_machine::row::{ApprovalStatus, BalanceId, Key, Row, Session};
 use haltgate_state_machine::{Applied, Batch, Command, Refusal, Reply, Scope, ScopeId, invariants};
 
 use super::oracle::{Checked, Oracle, ensure};
@@ -229,10 +229,22 @@ impl Harness {
     }
 
     /// Checks that a replayed reply or a rejection changed nothing except log time, the audit
-    /// chain and the counts of written bytes.
+    /// chain and the counts of written bytes. If it first withdrew the approval requests of a released
+    /// pause, it must still have changed no money and used no nonce.
     fn check_state_unchanged(&self, before: &Rows, command: &Command) -> Checked {
+        let has_withdrawn = matches!(command, Command::PreExec(_))
+            && before.iter().any(|(key, row)| match (row, self.rows.get(key)) {
+                (Row::Approval(old), Some(Row::Approval(new))) => {
+                    old.is_waiting_on_pause() && new.status == ApprovalStatus::Cancelled
+                }
+                _ => false,
+            });
         let without_clock_and_chain = |rows: &Rows| -> Rows {
-            let is_compared = |key: &Key| !matches!(key, Key::Cluster | Key::Chain | Key::AuditUsage(_));
+            let is_compared = |key: &Key| match key {
+                Key::Cluster | Key::Chain | Key::AuditUsage(_) => false,
+                Key::Balance(_) | Key::Hold(..) | Key::Nonces(..) => true,
+                _ => !has_withdrawn,
+            };
             rows.iter()
                 .filter(|(key, _)| is_compared(key))
                 .map(|(key, row)| (key.clone(), row.clone()))

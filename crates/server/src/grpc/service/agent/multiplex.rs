@@ -246,11 +246,11 @@ impl Completed {
         let check = async {
             state.admission.authenticate(&ctx.caller)?;
             let session = SessionId::parse(&verdict.session_id).map_err(RpcError::internal)?;
-            halt_check::run(state, ctx, &session, verdict.halt_epoch, trusted_since).await
+            halt_check::recheck(state, ctx, &session, verdict.halt_epoch, trusted_since).await
         };
         match check.await {
-            Ok(checked) if checked > trusted_since => {
-                verdict.checked_after_ms = halt_check::checked_after_ms(ctx, checked);
+            Ok(checked_at) if checked_at > trusted_since => {
+                verdict.checked_after_ms = halt_check::checked_after_ms(ctx, checked_at);
             }
             Ok(_) => {}
             Err(failure) => self.result = Err(failure),
