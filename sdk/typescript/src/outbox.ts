@@ -22,7 +22,7 @@ const IN_FLIGHT_MS = 3000;
 const MIN_RETRY_DELAY_MS = 50;
 const MAX_RETRY_DELAY_MS = 5000;
 // Each report waits for a Raft commit, and concurrent reports can share one log entry.
-const MAX_CONCURRENT = 8;
+const MAX_CONCURRENT = 16;
 // This limits the memory that a long outage can use.
 const MAX_REPORTS = 100_000;
 // An exiting process sends reports for this long, unless the cluster is silent for the idle time.

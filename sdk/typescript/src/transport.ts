@@ -77,6 +77,8 @@ export class Transport {
   readonly #direction = Math.random() < 0.5 ? 1 : -1;
   /** The time of each endpoint's latest interim or final response. */
   readonly #heardAt = new Map<Endpoint, number>();
+  /** The time of the latest successful response. */
+  #answeredAt = 0;
   #leaderHints = 0;
   #hintWindowEnd = 0;
   #nextSearchAt = 0;
@@ -107,7 +109,8 @@ export class Transport {
   async send<T>(request: Request, parse: (body: JsonObject) => T): Promise<T> {
     const { endpoints } = this.connections;
     const { signal, counts = { sent: 0, answered: 0 } } = request;
-    let deadline = performance.now() + this.timeoutMs + (request.longPollMs ?? 0);
+    const timeoutMs = this.timeoutMs + (request.longPollMs ?? 0);
+    const clock = { deadline: performance.now() + timeoutMs, sentAt: 0, expiresAt: 0 };
     let backoff = 5;
     let failureCount = 0;
     let silenceMs = this.timeoutMs * SILENCE_SHARE;
@@ -120,10 +123,9 @@ export class Transport {
       signal?.throwIfAborted();
       const index = this.#current;
       const endpoint = endpoints[index]!;
-      const clock = { sentAt: performance.now(), expiresAt: deadline };
       let failure;
       try {
-        const result = parse(await this.#attempt(endpoint, request, deadline, silenceMs, clock));
+        const result = parse(await this.#attempt(endpoint, request, silenceMs, clock));
         counts.answered++;
         return result;
       } catch (error) {
@@ -138,12 +140,12 @@ export class Transport {
       // An attempt that outlasts its timer shows that the event loop was blocked. The node is not
       // at fault, so the request gets its time again, but only once.
       if (!isExtended && now - clock.expiresAt > this.timeoutMs / 10) {
-        deadline = now + this.timeoutMs + (request.longPollMs ?? 0);
+        clock.deadline = now + timeoutMs;
         isExtended = true;
       }
       // Asking the same node once more costs less than connecting to another.
       wasStale = problem === STALE && !wasStale;
-      if (wasStale && now < deadline) continue;
+      if (wasStale && now < clock.deadline) continue;
       if (this.isPrivate && /ECONNREFUSED|ENOENT/.test(problem)) {
         throw unavailable("daemon_unavailable", "the private node has exited; restart the program");
       }
@@ -154,7 +156,7 @@ export class Transport {
       // An overloaded node refuses a request after a long time in its queue. Another attempt would
       // not finish either, and connecting to another node would only add load.
       const retryAfterMs = failure instanceof Retryable ? failure.retryAfterMs : 0;
-      const isOverloaded = retryAfterMs > 0 && now - clock.sentAt > deadline - now;
+      const isOverloaded = retryAfterMs > 0 && now - clock.sentAt > clock.deadline - now;
       // Move to the next endpoint, unless a concurrent request has already done so.
       if (this.#current === index && !isOverloaded && failure !== rateLimit) {
         this.#current = this.nextIndex(index);
@@ -167,7 +169,7 @@ export class Transport {
       const maxBackoff = Math.min(this.timeoutMs / 10, MAX_BACKOFF_MS);
       backoff = Math.min(Math.max(backoff * 2, retryAfter), maxBackoff);
       const pause = retryAfter + (backoff * (1 + Math.random())) / 2;
-      if (isOverloaded || now + pause >= deadline) {
+      if (isOverloaded || now + pause >= clock.deadline) {
         if (request.path === "/v1/sessions" || request.path.endsWith("/calls")) this.#unanswered++;
         if (rateLimit) throw unavailable("RATE_LIMITED", rateLimit.message);
         throw unavailable("daemon_unavailable", detail);
@@ -180,9 +182,8 @@ export class Transport {
   async #attempt(
     endpoint: Endpoint,
     request: Request,
-    deadline: number,
     silenceMs: number,
-    clock: { sentAt: number; expiresAt: number },
+    clock: { deadline: number; sentAt: number; expiresAt: number },
   ): Promise<JsonObject> {
     const controller = new AbortController();
     const abort = () => controller.abort(new Error(TIMED_OUT));
@@ -196,11 +197,20 @@ export class Transport {
     let isSent = false;
     const isAlive = () =>
       !isSent && performance.now() - (this.#heardAt.get(endpoint) ?? -Infinity) < silenceMs;
-    const expire = () =>
-      (isLocal || isAlive()) && performance.now() < deadline ? allow(silenceMs) : abort();
+    // While the cluster answers those other requests, the wait does not count toward the timeout.
+    const [startedAt, firstDeadline] = [performance.now(), clock.deadline];
+    clock.sentAt = startedAt;
+    const extendDeadline = () => {
+      if (!isSent) clock.deadline = firstDeadline + Math.max(0, this.#answeredAt - startedAt);
+    };
+    const expire = () => {
+      extendDeadline();
+      if ((isLocal || isAlive()) && performance.now() < clock.deadline) allow(silenceMs);
+      else abort();
+    };
     let timer: NodeJS.Timeout | undefined;
     const allow = (ms: number): void => {
-      clock.expiresAt = Math.min(deadline, performance.now() + ms);
+      clock.expiresAt = Math.min(clock.deadline, performance.now() + ms);
       clearTimeout(timer);
       timer = setTimeout(expire, Math.max(1, clock.expiresAt - performance.now()));
       if (request.isBackground) timer.unref();
@@ -218,6 +228,7 @@ export class Transport {
     const restartTimer = () => allow(silenceMs + (request.longPollMs ?? 0));
     const onSend = () => {
       if (request.counts) request.counts.sent++;
+      extendDeadline();
       [isSent, clock.sentAt] = [true, performance.now()];
       restartTimer();
     };
@@ -229,6 +240,7 @@ export class Transport {
       const { signal } = controller;
       const response = await this.connections.fetch(endpoint, outgoing, signal, onSend, onInterim);
       this.#heardAt.set(endpoint, performance.now());
+      if (response.ok) this.#answeredAt = performance.now();
       return [response, await readText(response)] as const;
     };
     request.signal?.addEventListener("abort", abort);

@@ -69,6 +69,15 @@ test("a single Unix socket has no silence limit", async (t) => {
   assert.equal(node.requests.length, 1);
 });
 
+test("waiting for a free connection does not count toward the timeout", async (t) => {
+  const node = await FakeNode.start(t);
+  node.on.outcome = (_, response) => setTimeout(reply, 500, response, {});
+  // With 32 requests at a time, the last ones wait for more than seven seconds.
+  const send = connect(node.url, 6000);
+  await Promise.all(Array.from({ length: 500 }, () => send("/outcome")));
+  assert.equal(node.requests.length, 500);
+});
+
 for (const header of ["1500", "2000", undefined, "1499", "2001", "-1", "2e3", "1900, 1900"]) {
   const isFresh = header === "1500" || header === "2000";
   const outcome = isFresh ? "accepted" : "requested again";

@@ -75,7 +75,9 @@ def verdict_requests(cluster: ThreeNodeCluster) -> int:
     """Returns the number of PreExec requests that the nodes have answered."""
     pages = (urlopen(f"http://{node['http']}/metrics") for node in cluster.local.nodes.values())
     text = "".join(page.read().decode() for page in pages)
-    return sum(map(int, re.findall(r"^haltgate_rpc_total\{.*/PreExec.* (\d+)$", text, re.M)))
+    return sum(
+        map(int, re.findall(r"^haltgate_rpc_total\{.*/PreExec.* (\d+)$", text, re.MULTILINE))
+    )
 
 
 def delay_syncs(stack: ExitStack, pid: int) -> None:
@@ -115,20 +117,20 @@ def test_call_completes_if_its_node_is_frozen(cluster: ThreeNodeCluster, languag
 
 @pytest.mark.parametrize("protocols", [["http/1.1"], ["http/1.1", "haltgate-progress"]])
 def test_only_a_client_that_asks_gets_interim_responses(
-    node: DevNode, protocols: list[str]
+    dev_node: DevNode, protocols: list[str]
 ) -> None:
-    node.put_guard('approvals.hitl_mode = "always"')
-    tls = ssl.create_default_context(cafile=node.ca)
+    dev_node.put_guard('approvals.hitl_mode = "always"')
+    tls = ssl.create_default_context(cafile=dev_node.ca)
     tls.set_alpn_protocols(protocols)
-    host, port = node.info["https"].rsplit(":", 1)
+    host, port = dev_node.info["https"].rsplit(":", 1)
     body = '{"session_key": "run", "tool": "search", "params": {}}'
     request = (
         f"POST /v1/calls?wait=4s HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n"
-        f"authorization: Bearer {node.api_key}\r\nidempotency-key: call-1\r\n"
+        f"authorization: Bearer {dev_node.api_key}\r\nidempotency-key: call-1\r\n"
         f"content-length: {len(body)}\r\n\r\n{body}"
     )
     with tls.wrap_socket(socket.create_connection((host, port), 60), server_hostname=host) as link:
         link.sendall(request.encode())
-        statuses = re.findall(rb"^HTTP/1.1 (\d+)", link.makefile("rb").read(), re.M)
+        statuses = re.findall(rb"^HTTP/1.1 (\d+)", link.makefile("rb").read(), re.MULTILINE)
     assert statuses[-1] == b"200"
     assert set(statuses[:-1]) == ({b"102"} if "haltgate-progress" in protocols else set())

@@ -19,8 +19,8 @@ use crate::multiplex::count_allowed;
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// The limit for a unary call that has its own log entry. The measured value is 256.
-const UNARY_ALLOCATIONS_MAX: usize = 275;
+/// The limit for a unary call that has its own log entry. The measured value is 254.
+const UNARY_ALLOCATIONS_MAX: usize = 265;
 /// The limit for a streamed call in a batch. The measured value is 117. The margin covers the batch
 /// sizes and the moment at which entries move to the audit history.
 const STREAMED_ALLOCATIONS_MAX: usize = 145;

@@ -203,7 +203,7 @@ fn long_session_does_not_scan_for_old_calls() {
 /// default, the ceiling, and both owners' guards for the agent and the organization), two rows of
 /// the budget index, the budget, two balances, four halts, the nonces, the state that the agent's
 /// sessions share, the organization's audit usage, and the usage totals of the agent and tool.
-const MAX_ROWS_READ: usize = 23;
+const MAX_ROWS_READ: usize = 22;
 /// The rows that a call writes: the cluster, the chain, the session, the call, the hold, two
 /// balances, the nonces, the organization's audit usage, and the usage totals.
 const ROWS_WRITTEN: usize = 10;

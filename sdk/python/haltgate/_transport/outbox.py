@@ -42,7 +42,7 @@ _IN_FLIGHT_TIMEOUT = 3.0
 _MIN_RETRY_DELAY = 0.05
 _MAX_RETRY_DELAY = 5.0
 # Each report waits for a Raft commit, and concurrent reports can share one log entry.
-_MAX_WORKERS = 8
+_MAX_WORKERS = 16
 # This limits the memory that a long outage can use, at about 500 bytes for a typical report.
 _MAX_REPORTS = 100_000
 # The fields that remain if the cluster rejects a report, in the order in which to try them. Labels
