@@ -28,11 +28,11 @@ from haltgate._transport.watcher import Watcher
 @pytest.mark.usefixtures("clock")
 def test_allow_older_than_a_quarter_of_the_timeout_is_requested_again() -> None:
     # `send` is a generator that yields an `Attempt` to send, or a delay before a retry.
-    steps = Cluster("https://node", timeout=1).send(Request("POST", "/calls"), dict)
+    steps = Cluster("https://node", timeout=4).send(Request("POST", "/calls"), dict)
     assert isinstance(next(steps), Attempt)
-    assert isinstance(steps.send(Response(200, "application/json", b"{}", elapsed=0.3)), Attempt)
+    assert isinstance(steps.send(Response(200, "application/json", b"{}", elapsed=1.2)), Attempt)
     with pytest.raises(StopIteration):
-        steps.send(Response(200, "application/json", b"{}", elapsed=0.2))
+        steps.send(Response(200, "application/json", b"{}", elapsed=0.8))
 
 
 @pytest.mark.usefixtures("clock")

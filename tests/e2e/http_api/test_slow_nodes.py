@@ -68,7 +68,7 @@ def run_agent(cluster: ThreeNodeCluster, language: str) -> Iterator[Callable[[],
             assert agent.stdout and agent.stdout.readline() == "done\n"
 
         yield call
-    assert cluster.balance() == (calls * Decimal("0.01"), 0)
+    assert cluster.balance() == (calls * Decimal("0.01"), Decimal(0))
 
 
 def verdict_requests(cluster: ThreeNodeCluster) -> int:
