@@ -199,7 +199,11 @@ export class Exchange {
   }
 }
 
-export function copyResponse(response: Response, body: ReadableStream | null, url: string) {
+export function copyResponse(
+  response: Response,
+  body: ReadableStream | null,
+  url: string,
+): Response {
   const { status, statusText, headers, redirected } = response;
   const copy = new Response(body, { status, statusText, headers });
   return Object.defineProperties(copy, { url: { value: url }, redirected: { value: redirected } });
