@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, Bytes};
+use axum::http::StatusCode;
 use axum::routing::post;
 use futures::{StreamExt as _, stream};
 use haltgate_client::{Client, request_id};
@@ -116,7 +117,10 @@ pub async fn serve_provider(address: SocketAddr) -> Result<(), DemoError> {
 
 async fn serve(listener: TcpListener, answer_tokens: u64) -> std::io::Result<()> {
     let handler = post(move |request: Bytes| async move { generate(&request, answer_tokens) });
-    axum::serve(listener, Router::new().route("/v1/chat/completions", handler)).await
+    let message = "The simulated provider supports only POST /v1/chat/completions.";
+    let not_found = json!({ "error": { "message": message } }).to_string();
+    let router = Router::new().route("/v1/chat/completions", handler);
+    axum::serve(listener, router.fallback((StatusCode::NOT_FOUND, not_found))).await
 }
 
 /// Returns a Chat Completions response of `answer_tokens` tokens, or fewer if the request sets a limit.
@@ -127,20 +131,29 @@ fn generate(request: &[u8], answer_tokens: u64) -> ([(&'static str, &'static str
         .and_then(Value::as_u64)
         .unwrap_or(u64::MAX)
         .min(answer_tokens);
-    let response = |part: &str, content: &str, is_last: bool| {
+    let is_stream = request.get("stream") == Some(&Value::Bool(true));
+    let (object, part) = match is_stream {
+        true => ("chat.completion.chunk", "delta"),
+        false => ("chat.completion", "message"),
+    };
+    let finish_reason = if tokens < answer_tokens { "length" } else { "stop" };
+    let response = |content: &str, is_last: bool| {
         let message = json!({ "role": "assistant", "content": content });
         let usage = json!({ "prompt_tokens": 15, "completion_tokens": tokens, "total_tokens": tokens.saturating_add(15) });
-        let choice = json!({ "index": 0, part: message, "finish_reason": is_last.then_some("stop") });
-        json!({ "model": request.get("model"), "choices": [choice], "usage": is_last.then_some(usage) })
-            .to_string()
+        let choice = json!({ "index": 0, part: message, "finish_reason": is_last.then_some(finish_reason) });
+        json!({
+            "id": "chatcmpl-simulated", "object": object, "created": 0, "model": request.get("model"),
+            "choices": [choice], "usage": is_last.then_some(usage),
+        })
+        .to_string()
     };
-    if request.get("stream") != Some(&Value::Bool(true)) {
+    if !is_stream {
         return (
             [("content-type", "application/json")],
-            Body::from(response("message", ANSWER, true)),
+            Body::from(response(ANSWER, true)),
         );
     }
-    let (text, last) = (response("delta", ANSWER, false), response("delta", "", true));
+    let (text, last) = (response(ANSWER, false), response("", true));
     let events = (0..tokens.div_ceil(TOKENS_PER_EVENT)).map(move |_| text.clone());
     let events = stream::iter(events.chain([last, "[DONE]".to_owned()])).then(|data| async move {
         tokio::time::sleep(EVENT_INTERVAL).await;

@@ -97,13 +97,13 @@ async fn resume_session(
         }
         (Err(_), Err(error)) => return Err(error.into()),
     };
-    let state = match status == i32::from(SessionStatus::Terminated) {
-        true => "has ended".to_owned(),
-        false => format!("is {}", status_name(status)),
+    let message = match status == i32::from(SessionStatus::Terminated) {
+        true => format!("{message} for the run's next session"),
+        false => format!("{message}; session {session} is {}", status_name(status)),
     };
     output.summary(
         json!({ "session": session, "status": status_name(status), "log_index": log_index }),
-        format!("{message}; session {session} {state}"),
+        message,
     );
     Ok(())
 }

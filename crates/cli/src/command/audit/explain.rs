@@ -95,7 +95,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         }
         None if entry.facts.is_none() => output::outln!("\nThis entry has no recorded facts."),
         None => {
-            output::headline(Style::Heading, "\nFacts (unset values are omitted)");
+            output::headline(Style::Heading, "\nFacts and settings (unset values are omitted)");
             output.object(&facts, "");
         }
     }
