@@ -49,6 +49,7 @@ const report = (call) => call.done({ cost: "0.001" });
 const search = () => session.call("search", { query: crypto.randomUUID() }, { estimate: "0.002" }, report);
 for await (const line of createInterface({ input: process.stdin })) {
   const calls = Promise.all(Array.from({ length: Number(line) }, search));
+  calls.catch((error) => console.error(error.message));
   console.log(await calls.then(() => "done", () => "denied"));
 }
 """
