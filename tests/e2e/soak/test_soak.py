@@ -18,6 +18,7 @@ import pytest
 from support.paths import BINARY
 from support.polling import until
 
+from e2e.soak.agents import Agent, ModelAgent
 from e2e.soak.deployment import Deployment
 
 pytestmark = pytest.mark.suite("soak")
@@ -66,14 +67,41 @@ def entries(export: Path, kind: str) -> Iterator[Any]:
                 yield line["entry"]
 
 
-def test_recorded_spend_covers_the_bill(deployment: Deployment) -> None:
-    scopes = {agent: f"org/acme/agent/{agent.name}" for agent in deployment.agents}
-    until(lambda: not any(deployment.balance(scope)[1] for scope in scopes.values()))
-    for agent, scope in scopes.items():
-        spent, _ = deployment.balance(scope)
-        print(f"{agent.name}: {agent.cost()} USD billed, {spent} USD recorded")
+def settled_spend(deployment: Deployment, agent: Agent) -> Decimal:
+    scope = f"org/acme/agent/{agent.name}"
+    until(lambda: not deployment.balance(scope)[1])
+    spent, _ = deployment.balance(scope)
+    print(f"{agent.name}: {agent.cost()} USD billed, {spent} USD recorded")
+    return spent
+
+
+def test_recorded_spend_covers_the_cost_of_tools(deployment: Deployment) -> None:
+    for agent in deployment.tool_agents:
         # An interrupted call can be charged its whole hold, but few calls are interrupted.
-        assert 0 < agent.cost() <= spent <= agent.cost() * Decimal("1.15"), agent.name
+        assert (
+            0 < agent.cost() <= settled_spend(deployment, agent) <= agent.cost() * Decimal("1.15")
+        )
+
+
+def test_only_interrupted_model_calls_differ_from_the_bill(
+    deployment: Deployment, export: Path
+) -> None:
+    """A call whose usage never arrives is charged an estimate, which can be below its cost."""
+    settlements = [entry for entry in entries(export, "settlement") if entry["reason"] == "settled"]
+    for agent in deployment.agents:
+        if not isinstance(agent, ModelAgent):
+            continue
+        calls = [entry for entry in settlements if entry["agent_id"] == agent.name]
+        estimated = [call for call in calls if call["decoded_facts"].get("usage_estimated")]
+        charged = total_usd(calls, "charged_nanos")
+        assert charged <= settled_spend(deployment, agent) <= agent.cost() * Decimal("1.15")
+        assert len(calls) >= agent.provider.bill.requests > 20 * len(estimated) > 0
+        exact = charged - total_usd(estimated, "charged_nanos")
+        assert exact <= agent.cost() <= exact + total_usd(estimated, "held_nanos")
+
+
+def total_usd(settlements: list[Any], field: str) -> Decimal:
+    return Decimal(sum(entry["detail"][field] for entry in settlements)) / 10**9
 
 
 def test_most_calls_outside_halts_succeed(deployment: Deployment) -> None:
