@@ -38,7 +38,7 @@ demo: build ## Stop an agent at its LLM budget and with the kill switch, on a th
 	@$(CARGO_TARGET_DIR)/debug/haltgate demo
 
 .PHONY: demo-console
-demo-console: build ## Open the web console with a week of simulated history.
+demo-console: build ## Open the web console with two weeks of simulated history.
 	@$(CARGO_TARGET_DIR)/debug/haltgate demo --console
 
 .PHONY: build
