@@ -29,14 +29,16 @@ def client() -> Iterator[openai.OpenAI]:
 def test_streaming_helper_assembles_the_answer(client: openai.OpenAI) -> None:
     with client.chat.completions.stream(**REQUEST) as stream:
         (choice,) = stream.get_final_completion().choices
-    assert choice.message.content and choice.finish_reason == "stop"
+    assert choice.message.content == "That did not work. Let me try again." * 32
+    assert choice.finish_reason == "stop"
 
 
-def test_answer_that_reaches_its_limit_says_so(client: openai.OpenAI) -> None:
-    (choice,) = client.chat.completions.create(**REQUEST, max_tokens=50).choices
-    assert choice.finish_reason == "length"
+def test_output_limit_sets_finish_reason_to_length(client: openai.OpenAI) -> None:
+    answer = client.chat.completions.create(**REQUEST, max_tokens=50)
+    assert answer.usage.completion_tokens == 50
+    assert answer.choices[0].finish_reason == "length"
 
 
-def test_other_apis_explain_what_is_supported(client: openai.OpenAI) -> None:
+def test_unsupported_endpoint_names_the_supported_one(client: openai.OpenAI) -> None:
     with pytest.raises(openai.NotFoundError, match="supports only POST /v1/chat/completions"):
         client.models.list()

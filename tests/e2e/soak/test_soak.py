@@ -78,9 +78,8 @@ def settled_spend(deployment: Deployment, agent: Agent) -> Decimal:
 def test_recorded_spend_covers_the_cost_of_tools(deployment: Deployment) -> None:
     for agent in deployment.tool_agents:
         # An interrupted call can be charged its whole hold, but few calls are interrupted.
-        assert (
-            0 < agent.cost() <= settled_spend(deployment, agent) <= agent.cost() * Decimal("1.15")
-        )
+        spent = settled_spend(deployment, agent)
+        assert 0 < agent.cost() <= spent <= agent.cost() * Decimal("1.15"), agent.name
 
 
 def test_only_interrupted_model_calls_differ_from_the_bill(
@@ -88,16 +87,25 @@ def test_only_interrupted_model_calls_differ_from_the_bill(
 ) -> None:
     """A call whose usage never arrives is charged an estimate, which can be below its cost."""
     settlements = [entry for entry in entries(export, "settlement") if entry["reason"] == "settled"]
+    expiries = list(entries(export, "hold_expired"))
     for agent in deployment.agents:
         if not isinstance(agent, ModelAgent):
             continue
         calls = [entry for entry in settlements if entry["agent_id"] == agent.name]
         estimated = [call for call in calls if call["decoded_facts"].get("usage_estimated")]
         charged = total_usd(calls, "charged_nanos")
-        assert charged <= settled_spend(deployment, agent) <= agent.cost() * Decimal("1.15")
-        assert len(calls) >= agent.provider.bill.requests > 20 * len(estimated) > 0
+        expired = [entry for entry in expiries if entry["agent_id"] == agent.name]
+        spent = settled_spend(deployment, agent)
+        assert spent == charged + total_usd(expired, "charged_nanos"), agent.name
+        assert spent <= agent.cost() * Decimal("1.15"), agent.name
+
+        billed_requests = agent.provider.bill.requests
+        assert len(calls) >= billed_requests, agent.name
+        assert 0 < len(estimated) < 0.05 * billed_requests, agent.name
+        for call in estimated:
+            assert 0 < call["detail"]["charged_nanos"] <= call["detail"]["held_nanos"], call
         exact = charged - total_usd(estimated, "charged_nanos")
-        assert exact <= agent.cost() <= exact + total_usd(estimated, "held_nanos")
+        assert exact <= agent.cost() <= exact + total_usd(estimated, "held_nanos"), agent.name
 
 
 def total_usd(settlements: list[Any], field: str) -> Decimal:
