@@ -91,7 +91,7 @@ pub struct Config {
 /// and what a node does with it.
 #[derive(Debug, Clone)]
 pub enum StopFile {
-    /// The local node creates and removes the file.
+    /// The local node creates the file when it is halted, and removes it when it is released.
     Write(PathBuf),
     /// A private node is halted while the file exists.
     Follow(PathBuf),

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import signal
 import socket
 import ssl
@@ -15,6 +17,7 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -25,6 +28,8 @@ from support.paths import BINARY
 from support.polling import until
 
 from haltgate import ApprovalPending, Denied, Haltgate
+
+STATE_DIR = ".local/state/haltgate"
 
 
 class PrivateNode:
@@ -108,36 +113,81 @@ def test_node_enforces_a_budget_silently_and_removes_its_directory(
     assert node.process.returncode in (0, -signal.SIGKILL)
 
 
+def run_local(home: Path, *arguments: str) -> str:
+    """Runs a command on the local node of the user whose home directory is `home`."""
+    env = {"HOME": str(home), "HALTGATE_CONTEXT": "local"}
+    return subprocess.check_output([BINARY, *arguments], env=env, text=True)
+
+
+@pytest.fixture
+def local(tmp_path: Path) -> Iterator[Callable[..., str]]:
+    yield partial(run_local, tmp_path)
+    run_local(tmp_path, "local-node", "stop")
+
+
 @pytest.mark.parametrize("scope", ["global", "org/local"])
 def test_local_kill_switch_stops_running_and_later_nodes(
-    start: Start, tmp_path: Path, scope: str
+    start: Start, local: Callable[..., str], tmp_path: Path, scope: str
 ) -> None:
-    def local(*arguments: str) -> None:
-        env = {"HOME": str(tmp_path), "HALTGATE_CONTEXT": "local"}
-        subprocess.run([BINARY, *arguments], env=env, check=True)
-
     running, self_halted = start(HOME=str(tmp_path)), start(HOME=str(tmp_path))
     self_halted.admin("kill", "engage", "global", "--reason=its own")
     pay(running, 1, "0")
-    try:
-        local("kill", "engage", scope, "--reason=test")
-        with pytest.raises(Denied, match="run_halted:global"):
-            pay(running, 2, "0")
-        stop_file = tmp_path / ".local/state/haltgate/stopped"
-        stop_file.unlink()
-        until(stop_file.exists)
-        local("local-node", "stop")
-        later = start(HOME=str(tmp_path))
-        with pytest.raises(Denied, match="run_halted:global"):
-            pay(later, 3, "0")
+    local("kill", "engage", scope, "--reason=test")
+    with pytest.raises(Denied, match="run_halted:global"):
+        pay(running, 2, "0")
+    stop_file = tmp_path / STATE_DIR / "stopped"
+    stop_file.unlink()
+    until(stop_file.exists)
+    local("local-node", "stop")
+    later = start(HOME=str(tmp_path))
+    with pytest.raises(Denied, match="run_halted:global"):
+        pay(later, 3, "0")
 
-        local("kill", "release", scope, "--reason=test")
-        for node in running, later:
-            until(lambda node=node: not node.admin("kill", "list"))  # type: ignore[misc]
-            pay(node, 4, "0")
-        assert len(self_halted.admin("kill", "list")) == 1
-    finally:
-        local("local-node", "stop")
+    local("kill", "release", scope, "--reason=test")
+    for node in running, later:
+        until(lambda node=node: not node.admin("kill", "list"))  # type: ignore[misc]
+        pay(node, 4, "0")
+    assert len(self_halted.admin("kill", "list")) == 1
+
+
+def test_stop_survives_a_broken_local_node_and_the_loss_of_its_data(
+    start: Start, local: Callable[..., str], tmp_path: Path
+) -> None:
+    node = start(HOME=str(tmp_path))
+    local("kill", "list")
+    local("local-node", "stop")
+    (tmp_path / STATE_DIR / "data-1/state-1/CURRENT").write_text("")
+    engage = [str(BINARY), "--context=local", "kill", "engage", "global", "--reason=test"]
+    env = {"HOME": str(tmp_path)}
+    failure = subprocess.run(engage, env=env, capture_output=True, text=True, check=False)
+    assert "the kill switch was NOT engaged" in failure.stderr
+    (hint,) = re.findall(r"`(touch [^`]+)`", failure.stderr)
+    subprocess.run(hint, shell=True, check=True)
+
+    shutil.rmtree(tmp_path / STATE_DIR / "data-1")
+    until(lambda: "global" in local("kill", "list"))
+    with pytest.raises(Denied, match="run_halted:global"):
+        pay(node, 1, "0")
+    local("kill", "release", "global", "--reason=test")
+    until(lambda: not node.admin("kill", "list"))
+    pay(node, 2, "0")
+
+
+def test_node_that_starts_with_an_unreadable_stop_file_is_halted(
+    start: Start, tmp_path: Path
+) -> None:
+    # Even root cannot follow a link that points to itself.
+    (tmp_path / "state").symlink_to("state")
+    with pytest.raises(Denied, match="run_halted:global"):
+        pay(start(XDG_STATE_HOME=str(tmp_path / "state")), 1)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="not applicable: only root can change an owner")
+def test_unreadable_home_of_another_user_does_not_halt(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "home").symlink_to("home")
+    os.lchown(tmp_path / "home", 65534, 65534)
+    pay(start(HOME=str(tmp_path / "home")), 1)
+    pay(start(HOME=os.devnull), 1)
 
 
 def test_unreadable_stop_file_does_not_release_the_halt(start: Start, tmp_path: Path) -> None:
@@ -147,7 +197,6 @@ def test_unreadable_stop_file_does_not_release_the_halt(start: Start, tmp_path: 
     state.symlink_to("real")
     node = start(XDG_STATE_HOME=str(state))
     until(lambda: node.admin("kill", "list"))
-    # Even root cannot follow a link that points to itself.
     (tmp_path / "loop").symlink_to("state")
     (tmp_path / "loop").replace(state)
     deadline = time.monotonic() + 1

@@ -20,9 +20,10 @@ use std::time::Duration;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use haltgate_client::{Credentials, Pool};
+use haltgate_coding_agents::quote;
 use haltgate_connection::agent_connection::{enclosing_run, variable};
 use haltgate_connection::files::{AtomicFile, create_private_dir};
-use haltgate_connection::local_node::{LocalNode, state_dir};
+use haltgate_connection::local_node::{LocalNode, STOP_FILE, state_dir};
 use haltgate_connection::saved_login::SavedLogin;
 use haltgate_terminal::{CliError, output};
 use serde::{Deserialize, Serialize};
@@ -139,7 +140,11 @@ pub fn apply(arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
     let context = match name.as_str() {
         LOCAL => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.map_err(CliError::failure)?.block_on(Context::local())?
+            let context = runtime.map_err(CliError::failure)?.block_on(Context::local());
+            match (top_level, command.get_name()) {
+                ("kill", "engage") => context.map_err(suggest_stop_file)?,
+                _ => context?,
+            }
         }
         name => contexts.get(name)?.clone(),
     };
@@ -216,6 +221,18 @@ pub fn all() -> Result<Vec<String>, CliError> {
     }
     saved.push(LOCAL.to_owned());
     Ok(saved)
+}
+
+/// Explains how to stop the user's programs although the local node does not start.
+fn suggest_stop_file(error: CliError) -> CliError {
+    let error = error.context("the kill switch was NOT engaged");
+    let Ok(dir) = state_dir() else {
+        return error;
+    };
+    let path = quote(&dir.join(STOP_FILE).to_string_lossy());
+    error.with_hint(format!(
+        "to stop all of your agents without the node, run `touch {path}`"
+    ))
 }
 
 /// Returns the connection options of a context.

@@ -1,14 +1,16 @@
 //! The stop file, which extends the kill switch of a user's local node to their private nodes.
 //!
 //! A program that calls `init` has its own node, which no command can reach. The local node therefore
-//! keeps a file for as long as all of its agents are halted or paused. Every private node turns that
-//! file into a global halt, so that its calls are denied and audited as usual.
+//! creates a file when all of its agents are halted or paused, and only a release removes it. Every
+//! node of the user turns that file into a global halt, so that its calls are denied and audited as
+//! usual. This includes the local node, which may have lost its data or may not have created the file.
 //!
-//! INVARIANT: the file exists before the operator gets a response, and a private node looks for it
+//! INVARIANT: the file exists before the operator gets a response, and a node looks for it
 //! before it sends each ALLOW.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -20,6 +22,7 @@ use haltgate_state_machine::command::{Engage, Principal, Release, Request};
 use haltgate_state_machine::row::{Fault, Halt, HaltMode, Halts, Read as _};
 use haltgate_state_machine::{Command, Scope};
 use haltgate_store::StateView;
+use rustix::process::geteuid;
 use tokio::sync::Mutex;
 
 use crate::config::StopFile;
@@ -27,7 +30,7 @@ use crate::state::ServerState;
 
 /// The scopes that contain all agents of the local node.
 const SCOPES: [&str; 2] = ["global", "org/local"];
-/// The identity as which a private node engages and releases the halt.
+/// The identity as which a node engages and releases the halt.
 const IDENTITY: &str = "cluster/admin/local-node";
 const ENGAGE_REASON: &str =
     "the kill switch of this machine is engaged; see `haltgate --context local status`";
@@ -37,7 +40,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a node compares the file with its halts.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Serializes calls of [`synchronize`].
+/// Serializes calls of [`synchronize`] and [`release`].
 static LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Calls [`synchronize`] for as long as the node runs. This also restores a file that was removed.
@@ -64,13 +67,32 @@ pub(crate) async fn synchronize(state: &ServerState) -> Result<(), RpcError> {
     }
 }
 
+/// Awaits `proposal`, which releases a halt. The local node then removes the file, unless another halt
+/// still stops all of its agents.
+///
+/// # Errors
+/// Fails if the proposal fails, or if the file cannot be removed. The node then halts again.
+pub(crate) async fn release<T>(
+    state: &ServerState,
+    proposal: impl Future<Output = Result<T, RpcError>>,
+) -> Result<T, RpcError> {
+    let Some(StopFile::Write(path)) = &state.config.stop_file else {
+        return proposal.await;
+    };
+    let _lock = LOCK.lock().await;
+    Box::pin(write(state, path)).await?;
+    let reply = proposal.await?;
+    set_exists(path, is_stopped(state).await?)?;
+    Ok(reply)
+}
+
 /// Checks that the node may send an ALLOW.
 ///
 /// # Errors
-/// Fails with a retryable error if a private node finds the file. The retry gets an audited DENY.
+/// Fails with a retryable error if the node finds the file. The retry gets an audited DENY.
 pub(crate) async fn check(state: &ServerState) -> Result<(), RpcError> {
     match &state.config.stop_file {
-        Some(StopFile::Follow(path)) if exists(path) => {
+        Some(StopFile::Write(path) | StopFile::Follow(path)) if may_exist(path) => {
             Box::pin(synchronize(state)).await?;
             Err(RpcError::unavailable(ENGAGE_REASON))
         }
@@ -78,15 +100,21 @@ pub(crate) async fn check(state: &ServerState) -> Result<(), RpcError> {
     }
 }
 
-/// Creates or removes the file according to the halts of the local node.
+/// Creates the file if the local node is stopped, and halts that node if only the file exists.
 async fn write(state: &ServerState, path: &Path) -> Result<(), RpcError> {
+    if is_stopped(state).await? {
+        set_exists(path, true)
+    } else if exists(path) {
+        propose(state, engage_command()?).await
+    } else {
+        Ok(())
+    }
+}
+
+async fn is_stopped(state: &ServerState) -> Result<bool, RpcError> {
     let is_stopped = state.node.read(TIMEOUT, stops_all_agents).await;
     let is_stopped = is_stopped.map_err(|error| state.cluster.unavailable(&error))?;
-    set_exists(path, is_stopped.map_err(RpcError::internal)?).map_err(|error| {
-        let path = path.display();
-        let message = format!("cannot update {path}, which stops the programs that call `init`: {error}");
-        RpcError::new(Code::FailedPrecondition, message)
-    })
+    is_stopped.map_err(RpcError::internal)
 }
 
 fn stops_all_agents(view: &StateView<'_>) -> Result<bool, Fault> {
@@ -99,13 +127,18 @@ fn stops_all_agents(view: &StateView<'_>) -> Result<bool, Fault> {
     Ok(false)
 }
 
-fn set_exists(path: &Path, should_exist: bool) -> io::Result<()> {
-    match (exists(path), should_exist) {
-        (false, true) => File::create(path)?.sync_all()?,
-        (true, false) => fs::remove_file(path)?,
+fn set_exists(path: &Path, should_exist: bool) -> Result<(), RpcError> {
+    let changed = match (exists(path), should_exist) {
+        (false, true) => File::create(path).and_then(|file| file.sync_all()),
+        (true, false) => fs::remove_file(path),
         _ => return Ok(()),
-    }
-    super::emergency_stop::sync_directory(path)
+    };
+    let synced = changed.and_then(|()| super::emergency_stop::sync_directory(path));
+    synced.map_err(|error| {
+        let path = path.display();
+        let message = format!("cannot update {path}, which stops the programs that call `init`: {error}");
+        RpcError::new(Code::FailedPrecondition, message)
+    })
 }
 
 /// Returns whether anything has the file's name, including a broken symbolic link.
@@ -113,10 +146,19 @@ fn exists(path: &Path) -> bool {
     path.symlink_metadata().is_ok()
 }
 
-/// Returns whether the file is known to be absent, and is not just hidden by an unreadable directory.
-fn is_removed(path: &Path) -> bool {
-    path.symlink_metadata()
-        .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+/// Returns whether the file exists, or one of the user's own directories is unreadable and may hide it.
+///
+/// Another user's directory does not count. A service often inherits a `HOME` that it cannot read, and
+/// cannot have a local node there.
+fn may_exist(path: &Path) -> bool {
+    match path.symlink_metadata().map_err(|error| error.kind()) {
+        Ok(_) => true,
+        Err(ErrorKind::NotFound | ErrorKind::NotADirectory) => false,
+        Err(_) => {
+            let obstacle = path.ancestors().find_map(|path| path.symlink_metadata().ok());
+            obstacle.is_none_or(|obstacle| obstacle.uid() == geteuid().as_raw())
+        }
+    }
 }
 
 /// Makes the global halt of a private node agree with the file. It never releases a halt that the
@@ -126,22 +168,12 @@ async fn follow(state: &ServerState, path: &Path) -> Result<(), RpcError> {
         .cluster
         .read_local(|view| view.get::<Halts>(&Scope::Global))?;
     let halts = halts.unwrap_or_default();
-    let by = Principal::cluster_wide(IDENTITY.to_owned());
     let is_only_ours =
         |halt: &Halt| halt.by == IDENTITY && halt.history.last().is_none_or(|change| change.by == IDENTITY);
-    let command = match (exists(path), halts.engaged().next()) {
-        (true, halt) if halt.is_none_or(|halt| halt.mode != HaltMode::Halt) => Command::Engage(Engage {
-            by,
-            scope: Scope::Global,
-            reason: ENGAGE_REASON.to_owned(),
-            incident_id: String::new(),
-            request: new_request()?,
-            mode: HaltMode::Halt,
-            ttl: None,
-            two_person: false,
-        }),
-        (false, Some(halt)) if is_only_ours(halt) && is_removed(path) => Command::Release(Release {
-            by,
+    let command = match (may_exist(path), halts.engaged().next()) {
+        (true, halt) if halt.is_none_or(|halt| halt.mode != HaltMode::Halt) => engage_command()?,
+        (false, Some(halt)) if is_only_ours(halt) => Command::Release(Release {
+            by: Principal::cluster_wide(IDENTITY.to_owned()),
             scope: Scope::Global,
             reason: RELEASE_REASON.to_owned(),
             incident_id: String::new(),
@@ -150,6 +182,23 @@ async fn follow(state: &ServerState, path: &Path) -> Result<(), RpcError> {
         }),
         _ => return Ok(()),
     };
+    propose(state, command).await
+}
+
+fn engage_command() -> Result<Command, RpcError> {
+    Ok(Command::Engage(Engage {
+        by: Principal::cluster_wide(IDENTITY.to_owned()),
+        scope: Scope::Global,
+        reason: ENGAGE_REASON.to_owned(),
+        incident_id: String::new(),
+        request: new_request()?,
+        mode: HaltMode::Halt,
+        ttl: None,
+        two_person: false,
+    }))
+}
+
+async fn propose(state: &ServerState, command: Command) -> Result<(), RpcError> {
     let reply = state.node.propose(command, Priority::Urgent, TIMEOUT).await;
     let reply = reply.map_err(|error| state.cluster.unavailable(&error))?;
     haltgate_pipeline::proposal::parse_reply::<Engage>(Some(reply)).map(drop)

@@ -79,8 +79,7 @@ pub async fn release(
     message: proto::HaltsReleaseRequest,
 ) -> Result<proto::HaltsReleaseResponse, RpcError> {
     let release = admin::release(&message, ctx.principal())?;
-    let reply = state.propose(ctx, release).await?;
-    stop_file::synchronize(state).await?;
+    let reply = stop_file::release(state, state.propose(ctx, release)).await?;
     let nodes = confirm(&state.node, Instant::now(), reply.position.halt_epoch).await;
     state.cluster.wait_applied(ctx, reply.position.log_index).await;
     Ok(proto::HaltsReleaseResponse {
