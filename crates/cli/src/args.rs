@@ -123,7 +123,7 @@ pub enum Command {
         #[arg(long)]
         console: bool,
         /// Instead, serve a simulated OpenAI API at this address until you press Ctrl+C. It answers
-        /// chat requests, and reports that each answer used its whole output limit.
+        /// chat requests, and reports 16,000 output tokens unless the request sets a lower limit.
         #[arg(long, value_name = "ADDRESS", conflicts_with = "console")]
         #[arg(num_args = 0..=1, default_missing_value = "127.0.0.1:8099")]
         provider: Option<SocketAddr>,

@@ -21,7 +21,7 @@ pub async fn serve(dir: &Path, idle_timeout: Duration) -> Result<(), CliError> {
     setsid().map_err(|error| CliError::failure(error).context("cannot detach from the terminal"))?;
     let (mut config, users) = (load_config(dir)?, open_users_lock(dir)?);
     config.node.protected_paths.push(dir.to_owned());
-    config.stop_file = Some(StopFile::Write(dir.join(STOP_FILE)));
+    config.stop_file = Some(StopFile::Maintain(dir.join(STOP_FILE)));
     let executable = executable()?;
     let stop = async {
         tokio::select! {

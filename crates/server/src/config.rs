@@ -91,8 +91,9 @@ pub struct Config {
 /// and what a node does with it.
 #[derive(Debug, Clone)]
 pub enum StopFile {
-    /// The local node creates the file when it is halted, and removes it when it is released.
-    Write(PathBuf),
+    /// The local node creates the file when it is halted, and removes it when it is released. It also
+    /// halts if it finds the file.
+    Maintain(PathBuf),
     /// A private node is halted while the file exists.
     Follow(PathBuf),
 }

@@ -173,13 +173,11 @@ def test_stop_survives_a_broken_local_node_and_the_loss_of_its_data(
     pay(node, 2, "0")
 
 
-def test_node_that_starts_with_an_unreadable_stop_file_is_halted(
-    start: Start, tmp_path: Path
-) -> None:
+def test_node_does_not_start_with_an_unreadable_stop_file(start: Start, tmp_path: Path) -> None:
     # Even root cannot follow a link that points to itself.
     (tmp_path / "state").symlink_to("state")
-    with pytest.raises(Denied, match="run_halted:global"):
-        pay(start(XDG_STATE_HOME=str(tmp_path / "state")), 1)
+    with pytest.raises(AssertionError, match="cannot check the kill switch at .* XDG_STATE_HOME"):
+        start(XDG_STATE_HOME=str(tmp_path / "state"))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="not applicable: only root can change an owner")

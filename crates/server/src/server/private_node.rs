@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use haltgate_cluster::Clock;
 
-use crate::config::Config;
-use crate::server::{RunError, Running};
+use crate::config::{Config, StopFile};
+use crate::server::{RunError, Running, internal};
 use crate::state::stop_file;
 
 /// How often a starting node checks whether it can decide calls.
@@ -53,6 +53,9 @@ impl PrivateNode {
     /// # Errors
     /// Fails if a file, a socket or the data directory cannot be used.
     pub async fn start(config: Config, options: PrivateOptions) -> Result<Self, RunError> {
+        if let Some(StopFile::Follow(path)) = &config.stop_file {
+            stop_file::try_exists(path).map_err(internal)?;
+        }
         let clock = options.clock.clone();
         let running = Running::start_as(config, Some(options), clock).await?;
         let node = &running.node;

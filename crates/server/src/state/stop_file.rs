@@ -62,7 +62,7 @@ pub(crate) async fn synchronize(state: &ServerState) -> Result<(), RpcError> {
     };
     let _lock = LOCK.lock().await;
     match stop_file {
-        StopFile::Write(path) => Box::pin(write(state, path)).await,
+        StopFile::Maintain(path) => Box::pin(maintain(state, path)).await,
         StopFile::Follow(path) => Box::pin(follow(state, path)).await,
     }
 }
@@ -71,16 +71,16 @@ pub(crate) async fn synchronize(state: &ServerState) -> Result<(), RpcError> {
 /// still stops all of its agents.
 ///
 /// # Errors
-/// Fails if the proposal fails, or if the file cannot be removed. The node then halts again.
+/// Fails if the proposal fails. Also fails if the file cannot be removed, and the node then halts again.
 pub(crate) async fn release<T>(
     state: &ServerState,
     proposal: impl Future<Output = Result<T, RpcError>>,
 ) -> Result<T, RpcError> {
-    let Some(StopFile::Write(path)) = &state.config.stop_file else {
+    let Some(StopFile::Maintain(path)) = &state.config.stop_file else {
         return proposal.await;
     };
     let _lock = LOCK.lock().await;
-    Box::pin(write(state, path)).await?;
+    Box::pin(maintain(state, path)).await?;
     let reply = proposal.await?;
     set_exists(path, is_stopped(state).await?)?;
     Ok(reply)
@@ -89,10 +89,11 @@ pub(crate) async fn release<T>(
 /// Checks that the node may send an ALLOW.
 ///
 /// # Errors
-/// Fails with a retryable error if the node finds the file. The retry gets an audited DENY.
+/// Fails with a retryable error if the file may exist. Once the node has halted, the retry gets an
+/// audited DENY.
 pub(crate) async fn check(state: &ServerState) -> Result<(), RpcError> {
     match &state.config.stop_file {
-        Some(StopFile::Write(path) | StopFile::Follow(path)) if may_exist(path) => {
+        Some(StopFile::Maintain(path) | StopFile::Follow(path)) if try_exists(path) != Ok(false) => {
             Box::pin(synchronize(state)).await?;
             Err(RpcError::unavailable(ENGAGE_REASON))
         }
@@ -100,8 +101,8 @@ pub(crate) async fn check(state: &ServerState) -> Result<(), RpcError> {
     }
 }
 
-/// Creates the file if the local node is stopped, and halts that node if only the file exists.
-async fn write(state: &ServerState, path: &Path) -> Result<(), RpcError> {
+/// Creates the file if the local node is stopped, and halts that node if the file exists without a halt.
+async fn maintain(state: &ServerState, path: &Path) -> Result<(), RpcError> {
     if is_stopped(state).await? {
         set_exists(path, true)
     } else if exists(path) {
@@ -112,9 +113,10 @@ async fn write(state: &ServerState, path: &Path) -> Result<(), RpcError> {
 }
 
 async fn is_stopped(state: &ServerState) -> Result<bool, RpcError> {
-    let is_stopped = state.node.read(TIMEOUT, stops_all_agents).await;
-    let is_stopped = is_stopped.map_err(|error| state.cluster.unavailable(&error))?;
-    is_stopped.map_err(RpcError::internal)
+    match state.node.read(TIMEOUT, stops_all_agents).await {
+        Ok(result) => result.map_err(RpcError::internal),
+        Err(error) => Err(state.cluster.unavailable(&error)),
+    }
 }
 
 fn stops_all_agents(view: &StateView<'_>) -> Result<bool, Fault> {
@@ -146,19 +148,25 @@ fn exists(path: &Path) -> bool {
     path.symlink_metadata().is_ok()
 }
 
-/// Returns whether the file exists, or one of the user's own directories is unreadable and may hide it.
+/// Returns whether the file exists.
 ///
-/// Another user's directory does not count. A service often inherits a `HOME` that it cannot read, and
-/// cannot have a local node there.
-fn may_exist(path: &Path) -> bool {
-    match path.symlink_metadata().map_err(|error| error.kind()) {
-        Ok(_) => true,
-        Err(ErrorKind::NotFound | ErrorKind::NotADirectory) => false,
-        Err(_) => {
-            let obstacle = path.ancestors().find_map(|path| path.symlink_metadata().ok());
-            obstacle.is_none_or(|obstacle| obstacle.uid() == geteuid().as_raw())
-        }
+/// # Errors
+/// Fails if one of the user's own directories hides the file. Another user's directory does not count,
+/// because a service often inherits a `HOME` that it cannot read, and has no local node there.
+pub(crate) fn try_exists(path: &Path) -> Result<bool, String> {
+    let Err(error) = path.symlink_metadata() else {
+        return Ok(true);
+    };
+    let is_absent = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory);
+    let nearest_ancestor = || path.ancestors().find_map(|path| path.symlink_metadata().ok());
+    if is_absent || nearest_ancestor().is_some_and(|ancestor| ancestor.uid() != geteuid().as_raw()) {
+        return Ok(false);
     }
+    Err(format!(
+        "cannot check the kill switch at {}: {error}; fix the permissions, or set XDG_STATE_HOME to another \
+         directory",
+        path.display()
+    ))
 }
 
 /// Makes the global halt of a private node agree with the file. It never releases a halt that the
@@ -170,7 +178,7 @@ async fn follow(state: &ServerState, path: &Path) -> Result<(), RpcError> {
     let halts = halts.unwrap_or_default();
     let is_only_ours =
         |halt: &Halt| halt.by == IDENTITY && halt.history.last().is_none_or(|change| change.by == IDENTITY);
-    let command = match (may_exist(path), halts.engaged().next()) {
+    let command = match (try_exists(path).unwrap_or(true), halts.engaged().next()) {
         (true, halt) if halt.is_none_or(|halt| halt.mode != HaltMode::Halt) => engage_command()?,
         (false, Some(halt)) if is_only_ours(halt) => Command::Release(Release {
             by: Principal::cluster_wide(IDENTITY.to_owned()),
