@@ -10,6 +10,7 @@ use futures::FutureExt as _;
 use haltgate_audit::transparency::merkle;
 use haltgate_audit::transparency::witness::Inclusion;
 use haltgate_audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier, WitnessKey};
+use haltgate_conversions::admin::normalize_revocation_key;
 use haltgate_decision::Digest;
 use haltgate_decision::identity::Identity;
 use haltgate_protocol::audit_export::{Line, unhex_array};
@@ -144,14 +145,18 @@ pub fn config(bytes: &[u8]) -> Option<()> {
     config.default_guard().ok().map(assert_round_trips)
 }
 
-/// Parses a certificate or a list of URI names. Checks that each identity is accepted only in its
-/// canonical form, because revocation compares identities as strings.
+/// Parses a certificate or a list of URI names. Checks that revoking an identity as the URI spells
+/// it takes effect, because revocation compares identities as strings.
 pub fn spiffe(bytes: &[u8]) -> Option<()> {
     _ = identity::from_certificate("d", bytes);
     _ = haltgate_server::identity::revocation_key::revocation_keys(bytes);
-    let mut uris = str::from_utf8(bytes).ok()?.split(' ');
-    let canonical_uri = format!("spiffe://d/{}", Identity::from_uris("d", uris.clone()).ok()?);
-    assert!(uris.any(|uri| uri == canonical_uri), "{canonical_uri}");
+    let uris = str::from_utf8(bytes).ok()?.split(' ');
+    let identity = Identity::from_uris("d", uris.clone()).ok()?.to_string();
+    let mut paths = uris.filter_map(|uri| uri.strip_prefix("spiffe://d/"));
+    assert!(
+        paths.any(|path| normalize_revocation_key(path) == identity),
+        "{identity}"
+    );
     Some(())
 }
 
