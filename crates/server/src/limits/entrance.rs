@@ -113,9 +113,11 @@ impl Queue {
         Err(receiver)
     }
 
-    /// Admits waiting requests until no organization's next one fits.
-    fn admit_waiting(&self) {
+    /// Returns a permit, and admits waiting requests until no organization's next one fits. Both
+    /// happen under one lock, so that a new request cannot take the slot first.
+    fn release(&self, permit: Option<Permit>) {
         let mut waiting = self.waiting.lock();
+        drop(permit);
         let mut blocked = 0;
         while blocked < waiting.len()
             && let Some(mut organization) = waiting.pop_front()
@@ -139,8 +141,7 @@ impl Queue {
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        self.permit = None;
-        self.queue.admit_waiting();
+        self.queue.release(self.permit.take());
     }
 }
 
@@ -195,6 +196,22 @@ mod tests {
         let admitted = [first, neighbor].map(|entering| entering.now_or_never().flatten());
         assert!(admitted.iter().all(Option::is_some));
         assert!(poll!(&mut second).is_pending());
+    }
+
+    #[tokio::test]
+    async fn new_request_cannot_take_a_slot_ahead_of_a_waiting_one() {
+        let queue = Queue::new(1);
+        for _ in 0..500 {
+            let slots = fill(&queue);
+            let first = wait(&queue, "bot").await;
+            std::thread::scope(|scope| {
+                let release = scope.spawn(|| drop(slots));
+                while !release.is_finished() {
+                    assert!(enter(&queue, "acme", "bot").now_or_never().is_none());
+                }
+            });
+            assert!(first.await.is_some());
+        }
     }
 
     #[tokio::test]
