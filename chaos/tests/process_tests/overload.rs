@@ -104,10 +104,13 @@ async fn calls_that_wait_too_long_are_refused_without_a_proposal() {
     // An entry takes at most 256 calls, so 7.5 s are too short for all of them.
     let channels = [(); 6].map(|()| cluster.pool_on(leader, "agent").channel());
     let calls = (1..=6_000).zip(channels.iter().cycle()).map(|(number, channel)| {
-        let (mut client, call) = (
-            ShackleDaemonClient::new(channel.clone()),
-            search_call(&session, number),
-        );
+        let mut client = ShackleDaemonClient::new(channel.clone());
+        // The cluster numbers the calls, because more are in flight than fit into a session's window.
+        let call = sp::PreExecRequest {
+            request_id: request_id(),
+            call_number: 0,
+            ..search_call(&session, number)
+        };
         tokio::spawn(async move { client.pre_exec(call).await })
     });
     let flood = futures::future::try_join_all(calls);

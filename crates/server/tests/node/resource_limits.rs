@@ -204,10 +204,19 @@ async fn pipelined_stream_does_not_block_other_calls() {
     let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
-    let session_id = session.clone();
-    let requests =
-        tokio_stream::iter((1..=REQUESTS).map(move |number| multiplexed(call(&session_id, number))));
-    let mut responses = agent.multiplex(requests).await.unwrap().into_inner();
+    // The cluster numbers the calls, because more are in flight than fit into a session's window.
+    let requests = Vec::from_iter((1..=REQUESTS).map(|number| {
+        multiplexed(shackle::PreExecRequest {
+            request_id: format!("call-{number}"),
+            call_number: 0,
+            ..call(&session, number)
+        })
+    }));
+    let mut responses = agent
+        .multiplex(tokio_stream::iter(requests))
+        .await
+        .unwrap()
+        .into_inner();
     // Unary calls on the same connection succeed both before and while the responses are read.
     for number in 1..=REQUESTS {
         if number % 100 == 1 {
