@@ -164,7 +164,7 @@ pub(crate) fn try_exists(path: &Path) -> Result<bool, String> {
     }
     Err(format!(
         "cannot check the kill switch at {}: {error}; fix the permissions, or set XDG_STATE_HOME to another \
-         directory",
+         directory for both this program and `haltgate kill`",
         path.display()
     ))
 }
