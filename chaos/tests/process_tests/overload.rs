@@ -105,7 +105,7 @@ async fn calls_that_wait_too_long_are_refused_without_a_proposal() {
     let channels = [(); 6].map(|()| cluster.pool_on(leader, "agent").channel());
     let calls = (1..=6_000).zip(channels.iter().cycle()).map(|(number, channel)| {
         let mut client = ShackleDaemonClient::new(channel.clone());
-        // The cluster numbers the calls, because more are in flight than fit into a session's window.
+        // Let the cluster assign the numbers, because more calls are in flight than a session's window holds.
         let call = sp::PreExecRequest {
             request_id: request_id(),
             call_number: 0,

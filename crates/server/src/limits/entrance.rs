@@ -113,7 +113,7 @@ impl Queue {
         Err(receiver)
     }
 
-    /// Returns a permit, and admits waiting requests until no organization's next one fits. Both
+    /// Releases `permit`, and admits waiting requests until no organization's next one fits. Both
     /// happen under one lock, so that a new request cannot take the slot first.
     fn release(&self, permit: Option<Permit>) {
         let mut waiting = self.waiting.lock();
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_request_cannot_take_a_slot_ahead_of_a_waiting_one() {
+    async fn released_slot_goes_to_the_waiting_request() {
         let queue = Queue::new(1);
         for _ in 0..500 {
             let slots = fill(&queue);

@@ -204,7 +204,7 @@ async fn pipelined_stream_does_not_block_other_calls() {
     let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
-    // The cluster numbers the calls, because more are in flight than fit into a session's window.
+    // Let the cluster assign the numbers, because more calls are in flight than a session's window holds.
     let requests = Vec::from_iter((1..=REQUESTS).map(|number| {
         multiplexed(shackle::PreExecRequest {
             request_id: format!("call-{number}"),
