@@ -1,4 +1,4 @@
-"""Tests that a suite of tests/suites.toml runs every Python test, and that none skips silently."""
+"""Tests that every Python test belongs to a suite, and cannot skip silently or disturb others."""
 
 import re
 import subprocess
@@ -53,7 +53,37 @@ def test_only_declared_skips_pass(tmp_path: Path) -> None:
         "@pytest.mark.xfail\n"
         "def test_expected_failure(): assert False\n"
     )
+    assert "2 failed, 1 skipped, 2 errors" in run_pytest(tmp_path)
+
+
+def test_client_threads_end_with_their_test(tmp_path: Path) -> None:
+    (tmp_path / "test_threads.py").write_text(
+        """
+import threading
+from haltgate import Haltgate
+from support.cluster import DevNode
+from support.polling import until
+
+def threads():
+    return {thread.name for thread in threading.enumerate() if thread.name.startswith("haltgate")}
+
+def test_client_outlives_its_node():
+    global session
+    with DevNode() as node:
+        client = Haltgate(node.local_url, api_key=node.api_key, timeout=60)
+        session, other = client.session("one").__enter__(), client.session("two").__enter__()
+    other.end()
+    assert {"haltgate-events", "haltgate-outbox"} <= threads()
+
+def test_its_threads_end():
+    until(lambda: not threads())
+"""
+    )
+    assert "2 passed" in run_pytest(tmp_path)
+
+
+def run_pytest(directory: Path) -> str:
     options = ["-c", str(ROOT / "pytest.ini"), "--confcutdir=.", "--continue-on-collection-errors"]
     command = [sys.executable, "-m", "pytest", *options, "."]
-    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert "2 failed, 1 skipped, 2 errors" in result.stdout, result.stdout
+    result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+    return result.stdout

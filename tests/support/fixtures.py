@@ -6,6 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from haltgate._transport.blocking import _transports
+from haltgate._transport.http import Response
 from support.cluster import DevNode, ThreeNodeCluster
 
 
@@ -28,3 +30,18 @@ def _ignore_proxy_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in "http_proxy", "https_proxy", "all_proxy", "no_proxy":
         monkeypatch.delenv(name, raising=False)
         monkeypatch.delenv(name.upper(), raising=False)
+
+
+@pytest.fixture(autouse=True)
+def _stop_clients() -> Iterator[None]:
+    """Stops the background requests of the SDK clients that a test has created.
+
+    Even a closed client retries its reports for a day. The system reuses the port of its node, so
+    those connections would reach the servers of other tests.
+    """
+    earlier_clients = set(_transports)
+    yield
+    for client in set(_transports) - earlier_clients:
+        vars(client)["_exchange"] = lambda attempt: Response(200, "application/json", b"{}")
+        if client._events and (events := client._events()):
+            events._is_closed = True
