@@ -1,4 +1,4 @@
-"""Tests that every Python test belongs to a suite, and cannot skip silently or disturb others."""
+"""Tests that every Python test is in a suite, and that none skips silently or leaks clients."""
 
 import re
 import subprocess
@@ -53,7 +53,7 @@ def test_only_declared_skips_pass(tmp_path: Path) -> None:
         "@pytest.mark.xfail\n"
         "def test_expected_failure(): assert False\n"
     )
-    assert "2 failed, 1 skipped, 2 errors" in run_pytest(tmp_path)
+    assert_pytest_summary(tmp_path, "2 failed, 1 skipped, 2 errors")
 
 
 def test_client_threads_end_with_their_test(tmp_path: Path) -> None:
@@ -64,26 +64,27 @@ from haltgate import Haltgate
 from support.cluster import DevNode
 from support.polling import until
 
-def threads():
+def client_threads():
     return {thread.name for thread in threading.enumerate() if thread.name.startswith("haltgate")}
 
 def test_client_outlives_its_node():
-    global session
+    global open_session  # Garbage collection would close its event stream.
     with DevNode() as node:
         client = Haltgate(node.local_url, api_key=node.api_key, timeout=60)
-        session, other = client.session("one").__enter__(), client.session("two").__enter__()
-    other.end()
-    assert {"haltgate-events", "haltgate-outbox"} <= threads()
+        open_session = client.session("one").__enter__()
+        ended_session = client.session("two").__enter__()
+    ended_session.end()
+    assert {"haltgate-events", "haltgate-outbox"} <= client_threads()
 
-def test_its_threads_end():
-    until(lambda: not threads())
+def test_client_threads_have_ended():
+    until(lambda: not client_threads())
 """
     )
-    assert "2 passed" in run_pytest(tmp_path)
+    assert_pytest_summary(tmp_path, "2 passed")
 
 
-def run_pytest(directory: Path) -> str:
+def assert_pytest_summary(directory: Path, summary: str) -> None:
     options = ["-c", str(ROOT / "pytest.ini"), "--confcutdir=.", "--continue-on-collection-errors"]
     command = [sys.executable, "-m", "pytest", *options, "."]
     result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
-    return result.stdout
+    assert f"= {summary} in " in result.stdout, result.stdout

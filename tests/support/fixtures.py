@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from haltgate._local.private_node import LocalClient
 from haltgate._transport.blocking import _transports
 from haltgate._transport.http import Response
 from support.cluster import DevNode, ThreeNodeCluster
@@ -34,14 +35,18 @@ def _ignore_proxy_settings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def _stop_clients() -> Iterator[None]:
-    """Stops the background requests of the SDK clients that a test has created.
+    """Stops the reports and event streams of the SDK clients that a test has created.
 
-    Even a closed client retries its reports for a day. The system reuses the port of its node, so
-    those connections would reach the servers of other tests.
+    A closed client still retries its reports for a day. The operating system can give the stopped
+    node's port to another test's server, which would then receive those connections.
     """
     earlier_clients = set(_transports)
     yield
     for client in set(_transports) - earlier_clients:
-        vars(client)["_exchange"] = lambda attempt: Response(200, "application/json", b"{}")
+        # Later tests may use the client of `init`, which needs no port.
+        if isinstance(client, LocalClient):
+            continue
+        # Pretend that every request succeeds, so that the queue of reports drains.
+        client._exchange = lambda attempt: Response(200, "application/json", b"{}")  # type: ignore[method-assign]
         if client._events and (events := client._events()):
             events._is_closed = True
