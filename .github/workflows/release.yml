@@ -41,7 +41,7 @@ jobs:
     timeout-minutes: 180
     container:
       # Buildah needs the privileges.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     env:
       STORAGE_DRIVER: vfs
@@ -84,7 +84,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: cargo build --locked --profile dist --package haltgate --features jemalloc
       - run: target/dist/haltgate demo
       - name: Build the archive

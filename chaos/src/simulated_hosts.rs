@@ -208,9 +208,7 @@ pub fn wait_for<T, E: std::fmt::Display>(description: &str, mut poll: impl FnMut
 
 /// Polls until `condition` is true. On timeout, panics with `description`.
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    wait_for(description, || {
-        condition().then_some(()).ok_or("the condition is still false")
-    });
+    wait_for(description, || condition().ok_or("the condition is still false"));
 }
 
 /// Runs a command line, which is split at spaces, and returns its standard output or an error

@@ -10,8 +10,7 @@
 
 #![expect(
     missing_debug_implementations,
-    clippy::indexing_slicing,
-    reason = "a panic in test support code fails the test, and turmoil's types do not implement Debug"
+    reason = "turmoil's types do not implement Debug"
 )]
 
 pub mod fault_injector;

@@ -4,7 +4,6 @@
 //!
 //! Agents send the PreExec RPC to get a verdict (such as ALLOW or DENY) before they call a tool.
 
-use std::convert::Infallible;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -262,7 +261,7 @@ where
 /// Sends `body` as a PreExec request and returns the status code, or `None` if the connection or
 /// stream was reset.
 async fn send(mut channel: Channel, body: impl Stream<Item = Bytes> + Send + 'static) -> Option<Code> {
-    let frames = StreamBody::new(body.map(|bytes| Ok::<_, Infallible>(Frame::data(bytes))));
+    let frames = StreamBody::new(body.map(|bytes| Ok::<_, !>(Frame::data(bytes))));
     let request = http::Request::post(Rpc::PreExec.route()).header("content-type", "application/grpc");
     let request = request
         .body(Body::new(frames))

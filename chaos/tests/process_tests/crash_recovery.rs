@@ -118,7 +118,7 @@ fn every_failpoint_is_tested() {
     // Find the enum's variants, which are the indented lines that consist of a name and a comma.
     let names = source
         .lines()
-        .filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));
+        .filter_map(|line| line.strip_circumfix("    ", ','));
     let mut defined = Vec::from_iter(names.filter(|name| name.chars().all(char::is_alphabetic)));
     let all: [&[&str]; 6] = [
         &crate::audit_retention::RETENTION_FAILPOINTS,

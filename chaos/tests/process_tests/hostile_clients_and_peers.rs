@@ -119,7 +119,9 @@ fn https_accepts(address: &str, credentials: &Credentials) -> bool {
     let chain = |path| Vec::from_iter(CertificateDer::pem_file_iter(path).unwrap().map(Result::unwrap));
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(chain(&credentials.ca));
-    let tls = rustls::ClientConfig::builder()
+    let tls = rustls::ClientConfig::builder_with_provider(haltgate_http_client::crypto_provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_root_certificates(roots)
         .with_client_auth_cert(
             chain(&credentials.cert),

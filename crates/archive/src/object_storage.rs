@@ -116,7 +116,7 @@ impl ObjectStorage {
             ),
             Location::S3 { bucket, prefix } => {
                 // The HTTP client of `object_store` uses the default provider of the process.
-                let _already_installed = rustls::crypto::ring::default_provider().install_default();
+                let _already_installed = haltgate_http_client::crypto_provider().install_default();
                 let retry = RetryConfig {
                     retry_timeout: RETRY_TIMEOUT,
                     ..RetryConfig::default()

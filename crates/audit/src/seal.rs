@@ -120,7 +120,7 @@ impl Seal {
             &chain_message(chain_id, from, to, last_hash),
             &self.chain_signature,
         );
-        is_valid.then_some(()).ok_or(Error::ChainSignature { from, to })
+        is_valid.ok_or(Error::ChainSignature { from, to })
     }
 }
 

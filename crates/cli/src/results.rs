@@ -50,7 +50,7 @@ fn print_fields(value: &Value, fields: &str) {
     let mut names: Vec<&str> = fields.split(' ').collect();
     if fields.is_empty() {
         let all = object.keys();
-        names = Vec::from_iter(all.map(|name| name.strip_suffix(TIMESTAMP_SUFFIX).unwrap_or(name)));
+        names = Vec::from_iter(all.map(|name| name.trim_suffix(TIMESTAMP_SUFFIX)));
     }
     let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
     for name in names {

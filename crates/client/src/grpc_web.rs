@@ -4,7 +4,6 @@
 //! needs only a POST request. A task in this process accepts the client's HTTP/2 connection and
 //! translates each request, so that the rest of the client is the same for both protocols.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -45,7 +44,7 @@ pub(crate) fn translate(first: TlsStream<TcpStream>, ca: PathBuf, address: Strin
         proxy.connections.lock().extend(opened);
         let service = hyper::service::service_fn(move |request| {
             let proxy = Arc::clone(&proxy);
-            async move { Ok::<_, Infallible>(proxy.call(request).await.unwrap_or_else(Status::into_http)) }
+            async move { Ok::<_, !>(proxy.call(request).await.unwrap_or_else(Status::into_http)) }
         });
         let mut builder = http2::Builder::new(TokioExecutor::new());
         let _closed = builder
@@ -86,7 +85,7 @@ impl ReverseProxy {
         let body = Full::new(body.collect().await?.to_bytes());
         let path = parts.uri.path().to_owned();
         parts.uri = Uri::try_from(&path).map_err(unavailable)?;
-        let host = self.address.strip_suffix(":443").unwrap_or(&self.address);
+        let host = self.address.trim_suffix(":443");
         parts
             .headers
             .insert(HOST, HeaderValue::try_from(host).map_err(unavailable)?);
@@ -133,7 +132,7 @@ impl ReverseProxy {
 }
 
 /// Ends a response whose connection has failed with the status `UNAVAILABLE`, which clients retry.
-fn end_if_cut(frame: Result<Frame<Bytes>, Status>) -> Result<Frame<Bytes>, Infallible> {
+fn end_if_cut(frame: Result<Frame<Bytes>, Status>) -> Result<Frame<Bytes>, !> {
     Ok(frame.unwrap_or_else(|_| {
         let status = Status::unavailable("the connection to the reverse proxy was lost");
         Frame::trailers(status.into_http::<()>().into_parts().0.headers)

@@ -9,6 +9,7 @@
 
 use std::any::Any;
 use std::collections::HashMap;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -57,17 +58,6 @@ struct Stream {
 /// is open and after it has ended.
 type Waiters = Mutex<Option<HashMap<u64, oneshot::Sender<sp::MultiplexResponse>>>>;
 
-/// Removes a waiter when its caller finishes or is canceled.
-struct WaiterGuard<'a>(&'a Waiters, u64);
-
-impl Drop for WaiterGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(waiters) = self.0.lock().as_mut() {
-            waiters.remove(&self.1);
-        }
-    }
-}
-
 impl Streams {
     /// Sends a request on the credential's stream, and returns what the unary RPC would return.
     /// `timeout` is only sent to the node, so the caller must enforce it.
@@ -89,7 +79,11 @@ impl Streams {
         let correlation_id = stream.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         stream.waiters.lock().as_mut()?.insert(correlation_id, sender);
-        let _guard = WaiterGuard(&stream.waiters, correlation_id);
+        let _remove_waiter = DropGuard::new(&stream.waiters, |waiters| {
+            if let Some(waiters) = waiters.lock().as_mut() {
+                waiters.remove(&correlation_id);
+            }
+        });
         stream.requests.try_reserve().ok()?.send(sp::MultiplexRequest {
             correlation_id,
             // Zero would select the node's default timeout.

@@ -14,10 +14,10 @@ use std::time::{Duration, SystemTime};
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use haltgate_http_client::TunnelClient;
+use haltgate_http_client::{TunnelClient, crypto_provider};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
 use rustls::server::ParsedCertificate;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme,
@@ -87,10 +87,10 @@ impl Credentials {
         let (domain, _) = self.name()?;
         let verifier = NodeVerifier {
             roots,
-            algorithms: ring::default_provider().signature_verification_algorithms,
+            algorithms: crypto_provider().signature_verification_algorithms,
             domain,
         };
-        ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
             .with_protocol_versions(&[&version::TLS13])
             .map_err(|error| malformed(&self.cert, error))?
             .dangerous()
@@ -122,11 +122,11 @@ pub(crate) fn without_certificate(ca: &Path) -> Result<ClientConfig, OpenError> 
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         Arc::new(roots)
     });
-    let roots = match ca.as_os_str().is_empty() {
+    let roots = match ca.is_empty() {
         true => Arc::clone(&SYSTEM_ROOTS),
         false => Arc::new(roots(ca)?),
     };
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_protocol_versions(&[&version::TLS13])
         .map_err(|error| malformed(ca, error))?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
@@ -343,13 +343,12 @@ mod tests {
         BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType,
     };
     use rustls::client::danger::ServerCertVerifier as _;
-    use rustls::crypto::ring;
     use rustls::{CertificateError, RootCertStore};
     use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
     use tokio::net::TcpSocket;
     use tokio::time::{Duration, sleep, timeout};
 
-    use super::{NodeVerifier, connect_tcp, spiffe_id};
+    use super::{NodeVerifier, connect_tcp, crypto_provider, spiffe_id};
 
     /// The clock is paused, so the test ends before the kernel repeats the ignored attempt.
     #[cfg(target_os = "linux")]
@@ -405,7 +404,7 @@ mod tests {
         let leaf = authority.issue(&["spiffe://haltgate/org/acme/agent/bot-1"], &[ClientAuth]);
         let verifier = NodeVerifier {
             roots,
-            algorithms: ring::default_provider().signature_verification_algorithms,
+            algorithms: crypto_provider().signature_verification_algorithms,
             domain: spiffe_id(&leaf).unwrap().0,
         };
         let verify = |certificate: &CertificateDer<'_>| {

@@ -104,10 +104,10 @@ async fn ask(
     let quota_project = context.env_var("GOOGLE_CLOUD_QUOTA_PROJECT").or(quota_project);
     let quota_project = quota_project.map(|project| project.parse()).transpose()?;
     let credential = provider.provide_credential(context).await?;
-    Ok(credential.and_then(|credential| credential.token).map(|token| {
+    Ok(credential.as_ref().and_then(Credential::token).map(|token| {
         Secret::Token(Token {
-            value: token.access_token,
-            expires_at: token.expires_at,
+            value: token.access_token().to_owned(),
+            expires_at: token.expires_at(),
             quota_project,
         })
     }))

@@ -307,7 +307,7 @@ impl Target {
             (Some(Cluster::Login { url }), _) => command.options.extend(["--login".to_owned(), url.clone()]),
             (Some(Cluster::ApiKey { urls, ca, .. }), _) => {
                 command.options.extend(["--url".to_owned(), urls.join(",")]);
-                if !ca.as_os_str().is_empty() {
+                if !ca.is_empty() {
                     command.options.extend(["--ca".to_owned(), path_text(ca)?]);
                 }
                 let key_file = self

@@ -5,7 +5,6 @@
 //! cookie, and any node can verify it without shared state.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -138,9 +137,9 @@ impl PageContext {
 }
 
 impl FromRequestParts<RpcClient> for PageContext {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, client: &RpcClient) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, client: &RpcClient) -> Result<Self, !> {
         let CsrfSession(user, csrf_token) = parts.extensions.get().cloned().unwrap_or_else(anonymous);
         Ok(Self {
             client: CallerClient::from_request_parts(parts, client).await?,

@@ -1,7 +1,6 @@
 //! The server-sent event stream that triggers page refreshes. Events carry no data; the page
 //! fetches itself again.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::response::sse::{Event, Sse};
@@ -20,7 +19,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Streams `ready` once the subscription is established, `approvals` when an approval request
 /// changes, and `beat` when idle. The stream ends with the underlying RPC, and the browser then
 /// reconnects.
-pub async fn stream(ctx: PageContext) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
+pub async fn stream(ctx: PageContext) -> Result<Sse<impl Stream<Item = Result<Event, !>>>, Problem> {
     let changes = ctx.subscribe(admin::ApprovalsWatchRequest {}).await?;
     // The RPC first sends the requests that are already open, then one message without an approval
     // request as a marker, and then the changes. `is_ready` is set at the marker.

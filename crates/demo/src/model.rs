@@ -1,6 +1,5 @@
 //! A scripted model server, so that the demo and the tutorials need no provider key.
 
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -157,7 +156,7 @@ fn generate(request: &[u8], answer_tokens: u64) -> ([(&'static str, &'static str
     let events = (0..tokens.div_ceil(TOKENS_PER_EVENT)).map(move |_| text.clone());
     let events = stream::iter(events.chain([last, "[DONE]".to_owned()])).then(|data| async move {
         tokio::time::sleep(EVENT_INTERVAL).await;
-        Ok::<_, Infallible>(format!("data: {data}\n\n"))
+        Ok::<_, !>(format!("data: {data}\n\n"))
     });
     ([("content-type", "text/event-stream")], Body::from_stream(events))
 }

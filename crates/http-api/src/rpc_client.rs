@@ -1,8 +1,6 @@
 //! An in-process gRPC client. HTTP handlers use it so that their requests pass through the same
 //! authorization, limits and metrics as gRPC requests.
 
-use std::convert::Infallible;
-
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::uri::PathAndQuery;
@@ -24,7 +22,7 @@ const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
 const TRACEPARENT: &str = "traceparent";
 
 /// A node's gRPC services, including their middleware.
-pub type Rpcs = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+pub type Rpcs = BoxCloneSyncService<Request<Body>, Response<Body>, !>;
 
 /// A handle to a node's gRPC services that does not use the network. It is the state of the HTTP
 /// routers. Handlers call RPCs through a [`CallerClient`].
@@ -54,9 +52,9 @@ pub struct CallerClient {
 }
 
 impl FromRequestParts<RpcClient> for CallerClient {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, node: &RpcClient) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, node: &RpcClient) -> Result<Self, !> {
         Ok(Self {
             node: node.clone(),
             extensions: parts.extensions.clone(),
@@ -151,7 +149,7 @@ impl CallerClient {
         };
         // The IETF draft specifies a quoted string, but many clients omit the quotes.
         let text = value.to_str().unwrap_or_default();
-        let unquoted = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
+        let unquoted = text.strip_circumfix('"', '"');
         RequestId::parse(unquoted.unwrap_or(text))
             .map(|id| id.as_str().to_owned())
             .map_err(|error| ValidationError::new(IDEMPOTENCY_KEY, format!("must be {}", error.rule)))

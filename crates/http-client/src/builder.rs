@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use reqwest::ClientBuilder;
+use rustls::crypto::{CryptoProvider, ring};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::{self, PemObject as _};
@@ -25,9 +26,18 @@ pub enum BuildError {
     Client(#[from] reqwest::Error),
 }
 
+/// Returns the algorithms for every TLS client and server. They include no post-quantum key exchange.
+#[expect(
+    deprecated,
+    reason = "the replacement, AWS-LC, is a second cryptography library to build"
+)]
+pub fn crypto_provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 /// Starts to build an HTTP/1.1 client that trusts `roots`, follows no redirects and never retries.
 pub fn client_builder(roots: RootCertStore) -> Result<ClientBuilder, BuildError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)

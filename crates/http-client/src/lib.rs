@@ -28,7 +28,7 @@ use std::path::{Path, PathBuf};
 use hyper::header::HOST;
 use hyper::{Request, Response};
 
-pub use crate::builder::BuildError;
+pub use crate::builder::{BuildError, crypto_provider};
 use crate::builder::{client_builder, load_roots};
 pub use crate::proxy::{HttpProxy, InvalidProxyError};
 pub use crate::response::{HttpError, describe_error, read_up_to};

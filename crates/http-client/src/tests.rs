@@ -102,7 +102,10 @@ async fn proxy_tunnels_https_and_alone_receives_its_credentials() {
     let ca = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&ca, server.cert.pem()).unwrap();
     let key = server.signing_key.serialize_der().try_into().unwrap();
-    let tls = rustls::ServerConfig::builder().with_no_client_auth();
+    let tls = rustls::ServerConfig::builder_with_provider(crate::crypto_provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
     let tls = tls
         .with_single_cert(vec![server.cert.der().clone()], key)
         .unwrap();

@@ -38,7 +38,7 @@ impl TunnelClient {
         // addresses.
         let no_proxy = std::env::var("NO_PROXY").or_else(|_| std::env::var("no_proxy"));
         if no_proxy.is_ok_and(|hosts| hosts.trim() == "*") {
-            return Ok(Self(Matcher::builder().build()));
+            return Ok(Self(Matcher::builder().build_lossy()));
         }
         let matcher = Matcher::from_env();
         let proxy = matcher.intercept(&Uri::from_static("https://host.invalid"));

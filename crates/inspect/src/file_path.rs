@@ -403,7 +403,7 @@ fn is_harmless_device(path: &NormalizedPath<'_>) -> bool {
 fn is_unambiguous(text: &str, normalized: &NormalizedPath<'_>, dialect: Dialect) -> bool {
     let is_windows = normalized.root.ends_with(':');
     let drive = if is_windows { normalized.root } else { "" };
-    let after_drive = text.strip_prefix(drive).unwrap_or(text);
+    let after_drive = text.trim_prefix(drive);
     let first_component = after_drive.split(['/', '\\']).next().unwrap_or_default();
     // A colon in the first component could start a URL, as in `file:/etc`, or follow a host name.
     let has_scheme = first_component.contains(':');

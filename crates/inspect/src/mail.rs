@@ -138,7 +138,7 @@ fn parse_address(mailbox: &str) -> Option<&str> {
     let mailbox = mailbox.trim_matches(' ');
     let named = mailbox.strip_suffix('>').and_then(|named| named.split_once('<'));
     let (name, address) = named.unwrap_or(("", mailbox));
-    let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix("\" "));
+    let unquoted = name.strip_circumfix('"', "\" ");
     let is_name_char = |c: char| c.is_alphanumeric() || matches!(c, ' ' | '.' | '-' | '\'');
     let is_name = unquoted.unwrap_or(name).chars().all(is_name_char) && !name.starts_with('-');
     (is_name && is_address(address)).then_some(address)

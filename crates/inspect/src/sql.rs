@@ -83,7 +83,7 @@ fn inspect_script(
     if found.has(Signal::SqlUnresolved) && tokens.iter().any(|token| in_word_list(token, DYNAMIC_KEYWORDS)) {
         let strings = tokens
             .iter()
-            .filter_map(|token| token.strip_prefix('\'')?.strip_suffix('\''));
+            .filter_map(|token| token.strip_circumfix('\'', '\''));
         // These strings contain no quotes, so the recursion ends after one level.
         for string in strings.filter(|string| string.contains(' ')) {
             let mut inner = Signals::NONE;

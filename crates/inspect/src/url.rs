@@ -222,7 +222,7 @@ fn scheme(text: &str) -> Option<(&str, &str)> {
         .take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
         .count();
     let (scheme, rest) = text.split_at_checked(length)?;
-    Some((scheme, rest.strip_prefix(':')?)).filter(|_| length > 1)
+    (length > 1).then_some((scheme, rest.strip_prefix(':')?))
 }
 
 fn begins_with_port(text: &str) -> bool {
@@ -327,7 +327,7 @@ enum Reach {
 /// Classifies and normalizes a host. Returns `None` if it is invalid.
 fn parse_host(host: &str, found: &mut Signals) -> Option<(Reach, String)> {
     (host.len() <= 1024).then_some(())?;
-    if let Some(inner) = host.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')) {
+    if let Some(inner) = host.strip_circumfix('[', ']') {
         // A zone, as in `[fe80::1%25eth0]`, selects a network interface.
         found.insert_if(Signal::UrlUnresolved, inner.contains('%'));
         let address = inner.split('%').next()?.parse().ok()?;

@@ -68,7 +68,7 @@ impl Api {
         };
         let decode = |(key, value): (&String, &Value)| {
             let bytes = Base64::decode_vec(value.as_str()?).ok()?;
-            Some((key.clone(), String::from_utf8_lossy(&bytes).into_owned()))
+            Some((key.clone(), String::from_utf8_lossy_owned(bytes)))
         };
         let data = secret.get("data").and_then(Value::as_object);
         Ok(Some(data.into_iter().flatten().filter_map(decode).collect()))

@@ -10,6 +10,7 @@ mod server_process;
 
 use std::collections::HashMap;
 use std::io;
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -345,7 +346,11 @@ impl Relay {
 impl Transport for Arc<Relay> {
     async fn exchange(&self, request: Outgoing) -> Result<String, ExchangeError> {
         let (sender, response) = oneshot::channel();
-        let _cancel = CancelOnDrop(self, &request.id);
+        let _cancel_if_unanswered = DropGuard::new((), |()| {
+            if self.requests.lock().sent.remove(&request.id).is_some() {
+                self.cancel_on_server(&request.id);
+            }
+        });
         self.send_request(&request.id, request.text, Recipient::Task(sender))
             .await;
         response.await.unwrap_or(Err(ExchangeError::Canceled))
@@ -357,16 +362,5 @@ impl Transport for Arc<Relay> {
 
     fn handshake_allows_links(&self) -> bool {
         self.allows_links.load(Ordering::Relaxed)
-    }
-}
-
-/// Cancels a request on the server unless it has been answered.
-struct CancelOnDrop<'a>(&'a Relay, &'a Id);
-
-impl Drop for CancelOnDrop<'_> {
-    fn drop(&mut self) {
-        if self.0.requests.lock().sent.remove(self.1).is_some() {
-            self.0.cancel_on_server(self.1);
-        }
     }
 }

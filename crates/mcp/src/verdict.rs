@@ -1,7 +1,6 @@
 //! Obtains the verdict for a call.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -189,7 +188,7 @@ impl Proxy {
         call: sp::PreExecRequest,
         request: &ClientMessage,
         transport: &impl Transport,
-    ) -> Result<AllowedCall, RunError<Infallible>> {
+    ) -> Result<AllowedCall, RunError<!>> {
         let tool = call.tool_name.clone();
         let wait = self.approval_wait(connection).filter(|wait| !wait.is_zero());
         let (sender, mut pending) = watch::channel((String::new(), String::new()));

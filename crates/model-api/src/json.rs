@@ -142,7 +142,7 @@ impl<'a> Json<'a> {
     /// Returns the text between the quotes of a string. Fragments are joined in this form, because
     /// a fragment can end between the two halves of a surrogate pair.
     pub fn escaped(&self) -> Option<&str> {
-        self.raw()?.strip_prefix('"')?.strip_suffix('"')
+        self.raw()?.strip_circumfix('"', '"')
     }
 
     /// Returns the value of a string, unless it has an unpaired surrogate.

@@ -36,7 +36,7 @@ pub(crate) fn match_path(pattern: &str, path: &str) -> Option<PathMatch> {
         .strip_suffix("/**")
         .map_or((pattern, false), |start| (start, true));
     let (found, rest) = match_start(pattern, path)?;
-    let mut further = rest.strip_suffix('/').unwrap_or(rest).split('/').skip(1);
+    let mut further = rest.trim_suffix('/').split('/').skip(1);
     (rest.is_empty() || (is_open && further.all(|segment| matches_segment("*", segment)))).then_some(found)
 }
 
@@ -60,9 +60,7 @@ fn matches_segment(pattern: &str, segment: &str) -> bool {
     let Some((start, end)) = pattern.split_once('*') else {
         return pattern == segment;
     };
-    let middle = segment
-        .strip_prefix(start)
-        .and_then(|rest| rest.strip_suffix(end));
+    let middle = segment.strip_circumfix(start, end);
     !is_special(segment) && middle.is_some_and(|middle| middle.bytes().all(is_ordinary))
 }
 

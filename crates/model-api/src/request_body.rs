@@ -403,7 +403,7 @@ impl Request {
         let mut presets = Vec::from_iter(names().filter_map(|name| preset_in(name)));
         if self.provider.is_router && body.has("preset") {
             let name = body["preset"].text();
-            presets.push(format!("{PRESET}{}", name.strip_prefix(PRESET).unwrap_or(&name)));
+            presets.push(format!("{PRESET}{}", name.trim_prefix(PRESET)));
         }
         self.other_models
             .extend(presets.into_iter().filter(|name| *name != self.model));

@@ -29,7 +29,7 @@ pub fn webhook_hmac(file: &Path) -> Result<Hmac<Sha256>, ChannelError> {
 /// Returns an HMAC that is keyed with a Standard Webhooks secret (`whsec_…`). Keys shorter than 24
 /// bytes are rejected because they could be guessed.
 pub fn parse_webhook_secret(secret: &str) -> Option<Hmac<Sha256>> {
-    let key = Base64::decode_vec(secret.strip_prefix("whsec_").unwrap_or(secret)).ok();
+    let key = Base64::decode_vec(secret.trim_prefix("whsec_")).ok();
     key.filter(|key| (24..=64).contains(&key.len()))
         .and_then(|key| Hmac::new_from_slice(&key).ok())
 }

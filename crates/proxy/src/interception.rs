@@ -95,7 +95,7 @@ impl Interceptor {
 
     fn tls_config(&self, host: &str) -> Option<ServerConfig> {
         let (certificate, key) = self.authority.issue(host).ok()?;
-        let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = ServerConfig::builder_with_provider(Arc::new(haltgate_http_client::crypto_provider()));
         let builder = builder.with_safe_default_protocol_versions().ok()?;
         let mut config = builder
             .with_no_client_auth()

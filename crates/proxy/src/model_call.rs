@@ -17,7 +17,6 @@
 //! it. A timeout is not a rejection.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -600,7 +599,7 @@ impl<'a> ModelCall<'a> {
         let verdicts = tokio::select! {
             biased;
             verdicts = check => verdicts,
-            never = keep_alive(self.reply, filter.keep_alive()) => match never {},
+            never = keep_alive(self.reply, filter.keep_alive()) => never,
         };
         let failure = match verdicts {
             Ok(verdicts) => {
@@ -796,7 +795,7 @@ async fn renewing<T>(hold: &Hold, work: impl Future<Output = T>) -> T {
     tokio::select! {
         biased;
         output = work => output,
-        never = hold.renew() => match never {},
+        never = hold.renew() => never,
     }
 }
 
@@ -868,7 +867,7 @@ async fn check_tool_calls(
         let checked = tokio::select! {
             biased;
             checked = tool_calls.check(call, interrupts) => checked?,
-            never = tool_calls.renew(allowed) => match never {},
+            never = tool_calls.renew(allowed) => never,
         };
         state.metrics.record_tool_call(&checked.verdict);
         if checked.is_repeated && state.totals.record_warning(REPEATED_CALL_WARNING) {
@@ -904,7 +903,7 @@ async fn check_tool_calls(
     Ok(verdicts)
 }
 
-async fn keep_alive(reply: &mut Reply, bytes: Bytes) -> Infallible {
+async fn keep_alive(reply: &mut Reply, bytes: Bytes) -> ! {
     loop {
         sleep(KEEP_ALIVE_INTERVAL).await;
         reply.send(bytes.clone()).await;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use haltgate_http_client::crypto_provider;
 use parking_lot::Mutex;
-use rustls::crypto::ring::default_provider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject as _;
@@ -26,7 +26,7 @@ pub fn acceptor(files: &TlsFiles) -> Result<TlsAcceptor, StartError> {
             has_read_error: false,
         }),
     };
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| StartError::invalid("tls", error))?
         .with_no_client_auth()
@@ -73,7 +73,7 @@ fn read(files: &TlsFiles) -> Result<Arc<CertifiedKey>, StartError> {
         .map_err(|error| StartError::invalid(files.cert.display(), error))?;
     let key = PrivateKeyDer::from_pem_file(&files.key)
         .map_err(|error| StartError::invalid(files.key.display(), error))?;
-    CertifiedKey::from_der(chain, key, &default_provider())
+    CertifiedKey::from_der(chain, key, &crypto_provider())
         .map(Arc::new)
         .map_err(|error| StartError::invalid("tls", error))
 }

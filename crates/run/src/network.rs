@@ -144,7 +144,7 @@ fn exempts_model_host(entry: &str) -> bool {
         .next()
         .unwrap_or_default()
         .to_ascii_lowercase();
-    let name = entry.strip_suffix(":443").unwrap_or(&entry);
+    let name = entry.trim_suffix(":443");
     let suffix = name.trim_start_matches(['*', '.']).trim_end_matches('.');
     let count = suffix.split('.').count();
     let mut patterns = Provider::all().iter().flat_map(|provider| &provider.hosts);

@@ -94,7 +94,7 @@ pub fn sockets(id: u32) -> impl Iterator<Item = (u64, std::path::PathBuf)> {
         .flatten();
     entries.filter_map(|entry| {
         let target = fs::read_link(entry.path()).ok()?;
-        let inode = target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?;
+        let inode = target.to_str()?.strip_circumfix("socket:[", ']')?;
         Some((inode.parse().ok()?, entry.path()))
     })
 }

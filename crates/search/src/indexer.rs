@@ -1,5 +1,6 @@
 //! The thread that keeps the index up to date.
 
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, Thread};
@@ -50,18 +51,11 @@ impl Indexer {
     /// Runs the thread until this future is dropped. A failure is logged, and does not stop the
     /// node.
     pub async fn run(self: Arc<Self>, node: Node) {
-        /// Tells the thread to stop when it is dropped.
-        struct StopGuard(Arc<Indexer>);
-
-        impl Drop for StopGuard {
-            fn drop(&mut self) {
-                self.0.is_stopping.store(true, Ordering::Relaxed);
-                self.0.wake();
-            }
-        }
-
         let running = Arc::clone(&self.running).lock_owned().await;
-        let _guard = StopGuard(Arc::clone(&self));
+        let _stop_thread = DropGuard::new(Arc::clone(&self), |indexer| {
+            indexer.is_stopping.store(true, Ordering::Relaxed);
+            indexer.wake();
+        });
         let run = move || {
             self.thread.get_or_init(thread::current);
             haltgate_store::lower_thread_priority();

@@ -413,7 +413,7 @@ pub(crate) fn unix_now() -> i64 {
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         kx_groups: vec![ring::kx_group::X25519, ring::kx_group::SECP256R1],
-        ..ring::default_provider()
+        ..haltgate_http_client::crypto_provider()
     })
 }
 

@@ -6,7 +6,6 @@
 //! For the same reason, the sockets have mode 0666 instead of SP/1.0's 0660, and the rest of an
 //! oversized request is discarded instead of closing the connection.
 
-use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
@@ -67,7 +66,7 @@ async fn respond(
     sidecar: Arc<Sidecar>,
     agent: Result<Arc<Agent>, RpcError>,
     request: Request<Incoming>,
-) -> Result<Response, Infallible> {
+) -> Result<Response, !> {
     if request.uri().path() == "/health" {
         return Ok(Json(json!({ "status": "healthy" })).into_response());
     }

@@ -4,8 +4,6 @@
 //! optional. Storing protobuf would need a second set of types, and conversions that can easily
 //! omit a field.
 
-use std::convert::Infallible;
-
 use haltgate_decision::Digest;
 use minicbor::{Decode, Encode};
 
@@ -37,10 +35,10 @@ pub(crate) fn encoded_len<T: Encode<()>>(value: &T) -> u64 {
 struct ByteCounter(usize);
 
 impl minicbor::encode::Write for ByteCounter {
-    type Error = Infallible;
+    type Error = !;
 
     #[inline]
-    fn write_all(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
+    fn write_all(&mut self, bytes: &[u8]) -> Result<(), !> {
         self.0 = self.0.saturating_add(bytes.len());
         Ok(())
     }
@@ -50,10 +48,10 @@ impl minicbor::encode::Write for ByteCounter {
 struct VecWriter<'b>(&'b mut Vec<u8>);
 
 impl minicbor::encode::Write for VecWriter<'_> {
-    type Error = Infallible;
+    type Error = !;
 
     #[inline]
-    fn write_all(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
+    fn write_all(&mut self, bytes: &[u8]) -> Result<(), !> {
         if let [byte] = bytes {
             self.0.push(*byte);
         } else {

@@ -345,7 +345,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
 }
 
 /// An encoded key. Keys of up to 64 bytes, such as the key of a call's timer, need no allocation.
-pub(crate) type InlineKey = SmallVec<[u8; 64]>;
+pub(crate) type InlineKey = SmallVec<u8, 64>;
 
 /// Appends the parts of a key to a buffer.
 struct Writer(InlineKey);
@@ -357,7 +357,7 @@ impl Writer {
     }
 
     fn number(&mut self, number: u64) -> &mut Self {
-        self.0.extend_from_slice(&number.to_be_bytes());
+        self.0.extend_from_slice_copy(&number.to_be_bytes());
         self
     }
 
@@ -368,9 +368,9 @@ impl Writer {
                 self.0.extend((byte == 0).then_some(0xff));
             }
         } else {
-            self.0.extend_from_slice(text.as_bytes());
+            self.0.extend_from_slice_copy(text.as_bytes());
         }
-        self.0.extend_from_slice(&[0, 0]);
+        self.0.extend_from_slice_copy(&[0, 0]);
         self
     }
 

@@ -4,12 +4,6 @@
 //! Only targets and their oracles belong here. A test with fixed inputs belongs in the parser's
 //! crate.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a panic is how a fuzz target reports a bug"
-)]
-
 mod call_parameters;
 #[cfg(feature = "node")]
 mod node_inputs;

@@ -3,12 +3,6 @@
 //! `scripts/test/simulate` runs each seed in a separate process, because process-wide state, such as
 //! Tokio's task counter, would otherwise make a result depend on the seeds that ran before it.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a panic in a helper fails the test"
-)]
-
 // The state machine's property tests, the store tests and the simulation share one command
 // generator. It consists of the modules below whose paths are in `crates/state-machine`.
 #[path = "../../../crates/state-machine/tests/machine/generator.rs"]

@@ -135,7 +135,7 @@ pub fn client_hello() -> Vec<u8> {
 pub fn client_hello_for(key_exchange: &'static dyn SupportedKxGroup) -> Vec<u8> {
     let provider = CryptoProvider {
         kx_groups: vec![key_exchange],
-        ..ring::default_provider()
+        ..haltgate_http_client::crypto_provider()
     };
     let config = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()

@@ -181,7 +181,7 @@ impl Flooder {
             Flood::Rate { per_second, open } => {
                 let started = tokio::time::Instant::now();
                 let mut connections = VecDeque::new();
-                for number in 0.. {
+                for number in 0..u64::MAX {
                     let due = started + Duration::from_secs(number) / per_second;
                     // Sleep only if necessary, because a timer takes at least one millisecond.
                     if due > tokio::time::Instant::now() {

@@ -36,7 +36,7 @@ pub async fn run(args: Resume, output: Output) -> Result<(), CliError> {
             result
         }
         scope => {
-            let name = args.target.strip_prefix("session/").unwrap_or(&args.target);
+            let name = args.target.trim_prefix("session/");
             let session = lookup::session(&remote, name, Among::AllOrFail).await;
             // A run can be halted before it has a session.
             if let (Err(_), Ok(scope)) = (&session, &scope) {

@@ -6,7 +6,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use futures::{FutureExt as _, Stream, StreamExt as _, stream};
+use futures::{FutureExt as _, Stream, StreamExt as _, TryFutureExt as _, stream};
 use haltgate_protocol::proto::haltgate::peer::v1 as peer;
 use haltgate_protocol::proto::haltgate::peer::v1::install_snapshot_request::Part;
 use haltgate_store::{Member, Raft, Snapshot, SnapshotData, Vote};
@@ -22,7 +22,6 @@ use prost::bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
-use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -279,7 +278,12 @@ async fn send_chunks(
     snapshot: &SnapshotData,
     from: u64,
 ) -> Result<(), SendError> {
-    parts.send_timeout(header, CHUNK_TIMEOUT).await?;
+    let send = |part| {
+        parts
+            .send_timeout(part, CHUNK_TIMEOUT)
+            .map_err(|_| SendError::Stalled)
+    };
+    send(header).await?;
     for number in from..snapshot.info().chunks {
         let chunk = snapshot.chunk(number)?;
         let part = Part::Chunk(peer::SnapshotChunk {
@@ -291,7 +295,7 @@ async fn send_chunks(
             sender: None,
             part: Some(part),
         };
-        parts.send_timeout(request, CHUNK_TIMEOUT).await?;
+        send(request).await?;
     }
     Ok(())
 }
@@ -305,7 +309,7 @@ enum SendError {
     )]
     Corrupt,
     #[error("the peer stopped accepting snapshot chunks")]
-    Stalled(#[from] SendTimeoutError<peer::InstallSnapshotRequest>),
+    Stalled,
 }
 
 impl PeerRaftClient {

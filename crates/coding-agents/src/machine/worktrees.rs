@@ -39,7 +39,7 @@ pub fn find(project: &Path, is_used: impl Fn(&str) -> bool) -> Option<Vec<String
             return None;
         }
         other.extend(subdirectory);
-        other.into_os_string().into_string().ok()
+        other.into_string().ok()
     });
     Some(directories.collect())
 }
@@ -55,6 +55,6 @@ fn linked_root(entry: &Path) -> Option<PathBuf> {
 /// Returns the path that a file contains.
 fn follow(file: &Path) -> Option<PathBuf> {
     let text = read_text(file)?;
-    let path = text.strip_prefix("gitdir: ").unwrap_or(&text).trim_end();
+    let path = text.trim_prefix("gitdir: ").trim_end();
     file.parent()?.join(path).canonicalize().ok()
 }

@@ -229,7 +229,7 @@ fn selector(organization_id: &str, value: &str) -> Result<BalanceSelector, Valid
 
 /// Checks the form of an amount. Its range and precision depend on the stored budget's unit.
 fn amount(text: &str) -> Result<String, ValidationError> {
-    let mut parts = text.strip_prefix('-').unwrap_or(text).splitn(2, '.');
+    let mut parts = text.trim_prefix('-').splitn(2, '.');
     if text != "unlimited"
         && !parts.all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()))
     {

@@ -411,7 +411,7 @@ fn agent_id(text: &str) -> Result<AgentId, IdentityError> {
 
 /// Returns the prefix of a pattern of the form `PREFIX*`. The pattern `*` matches every agent.
 fn prefix(text: &str) -> Result<String, IdentityError> {
-    let prefix = text.strip_suffix('*').unwrap_or(text);
+    let prefix = text.trim_suffix('*');
     if !prefix.is_empty() {
         agent_id(prefix)?;
     }

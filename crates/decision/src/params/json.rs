@@ -274,7 +274,7 @@ impl<'a> Parser<'a> {
     }
 
     fn expect(&mut self, token: &str) -> Result<(), JsonError> {
-        self.take(token).then_some(()).ok_or(self.syntax_error())
+        self.take(token).ok_or(self.syntax_error())
     }
 
     fn take(&mut self, token: &str) -> bool {

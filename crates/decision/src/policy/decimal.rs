@@ -123,7 +123,7 @@ const EXPONENT_MAX: i64 = i64::MAX / 4;
 
 impl SortKey {
     fn new(number: &str) -> SortKey {
-        let unsigned = number.strip_prefix('-').unwrap_or(number);
+        let unsigned = number.trim_prefix('-');
         let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
         let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
         let digits = format!("{integer}{fraction}");

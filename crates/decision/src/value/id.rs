@@ -111,30 +111,52 @@ macro_rules! id {
 
 id!(
     /// Identifies an organization (a tenant).
-    OrganizationId, "organization_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+    OrganizationId,
+    "organization_id",
+    64,
+    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
+    is_name
 );
 id!(
     /// Identifies an agent within its organization.
-    AgentId, "agent_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+    AgentId,
+    "agent_id",
+    64,
+    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
+    is_name
 );
 id!(
     /// Identifies a guard (a set of limits and policy rules) within its organization.
-    GuardId, "guard_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+    GuardId,
+    "guard_id",
+    64,
+    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
+    is_name
 );
 id!(
     /// Identifies a session. The cluster generates it.
-    SessionId, "session_id", 64, "1 to 64 characters from [A-Za-z0-9._:-]", |text| {
-        text.bytes().all(|byte| is_name_byte(byte) || byte == b':')
-    }
+    SessionId,
+    "session_id",
+    64,
+    "1 to 64 characters from [A-Za-z0-9._:-]",
+    |text| { text.bytes().all(|byte| is_name_byte(byte) || byte == b':') }
 );
 id!(
     /// An idempotency key, which a client supplies so that the cluster can recognize a retry.
-    RequestId, "request_id", 64, "1 to 64 visible ASCII characters", is_visible
+    RequestId,
+    "request_id",
+    64,
+    "1 to 64 visible ASCII characters",
+    is_visible
 );
 id!(
     /// Identifies one attempt of a client to execute a call. The client repeats it on its own
     /// retries, so the cluster can tell them from those of another process.
-    AttemptToken, "attempt", 64, "1 to 64 visible ASCII characters", is_visible
+    AttemptToken,
+    "attempt",
+    64,
+    "1 to 64 visible ASCII characters",
+    is_visible
 );
 
 impl RequestId {
@@ -173,27 +195,44 @@ impl AttemptToken {
 id!(
     /// A name that an agent chooses for one of its runs. Registering with the same key returns the
     /// same session.
-    SessionKey, "session_key", 128, "1 to 128 visible ASCII characters", is_visible
+    SessionKey,
+    "session_key",
+    128,
+    "1 to 128 visible ASCII characters",
+    is_visible
 );
 id!(
     /// Identifies an API key or another credential of a caller that has no client certificate.
-    CredentialId, "key_id", 32, "1 to 32 ASCII letters or digits", |text| {
-        text.bytes().all(|b| b.is_ascii_alphanumeric())
-    }
+    CredentialId,
+    "key_id",
+    32,
+    "1 to 32 ASCII letters or digits",
+    |text| { text.bytes().all(|b| b.is_ascii_alphanumeric()) }
 );
 id!(
     /// Identifies an approval request. The cluster generates it.
-    ApprovalId, "approval_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+    ApprovalId,
+    "approval_id",
+    64,
+    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
+    is_name
 );
 id!(
     /// The name of a tool, as spelled by the agent.
-    ToolName, "tool_name", 128, "1 to 128 characters without control characters", |text| {
-        !text.chars().any(char::is_control)
-    }, SpellingCache
+    ToolName,
+    "tool_name",
+    128,
+    "1 to 128 characters without control characters",
+    |text| { !text.chars().any(char::is_control) },
+    SpellingCache
 );
 id!(
     /// The name of a budget.
-    BudgetName, "budget", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+    BudgetName,
+    "budget",
+    64,
+    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
+    is_name
 );
 id!(
     /// A team, a user or the value of a tag. An email address is valid, and is converted to lowercase.
@@ -203,17 +242,29 @@ id!(
 );
 id!(
     /// Identifies a signing key.
-    KeyId, "key_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+    KeyId,
+    "key_id",
+    64,
+    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
+    is_name
 );
 
 id!(
     /// Identifies a policy rule within its guard.
-    RuleId, "rule_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+    RuleId,
+    "rule_id",
+    64,
+    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
+    is_name
 );
 
 id!(
     /// A user-defined name for a label, a tool type or an operation.
-    Keyword, "name", 32, "1 to 32 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+    Keyword,
+    "name",
+    32,
+    "1 to 32 characters from [A-Za-z0-9._-], not starting with a dot",
+    is_name
 );
 
 impl AttributeValue {

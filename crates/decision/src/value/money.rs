@@ -98,7 +98,7 @@ impl FromStr for NanoUsd {
 
     fn from_str(text: &str) -> Result<Self, MoneyError> {
         let negative = text.starts_with('-');
-        let amount = text.strip_prefix('-').unwrap_or(text);
+        let amount = text.trim_prefix('-');
         let (dollars, fraction) = match amount.split_once('.') {
             Some((dollars, fraction)) if !fraction.is_empty() => (dollars, fraction),
             Some(_) => return Err(MoneyError::NotDecimal),

@@ -24,10 +24,7 @@ const DIRECTORY_VARIABLES: [(&str, &str); 12] = [
 pub fn split_variable(path: &str) -> Option<(&'static str, &str)> {
     let path = path.strip_prefix('$')?;
     let (name, rest) = path.split_once('/').unwrap_or((path, ""));
-    let name = name
-        .strip_prefix('{')
-        .and_then(|name| name.strip_suffix('}'))
-        .unwrap_or(name);
+    let name = name.strip_circumfix('{', '}').unwrap_or(name);
     let (_, directory) = DIRECTORY_VARIABLES.iter().find(|(known, _)| *known == name)?;
     Some((directory, rest))
 }
@@ -143,7 +140,7 @@ impl<'t> NormalizedPath<'t> {
     /// Returns whether this is the root directory, a home directory, or a wildcard for the contents
     /// of one.
     pub fn is_root_or_home(&self) -> bool {
-        match self.parts.strip_suffix(&["*"]).unwrap_or(&self.parts) {
+        match self.parts.trim_suffix(&["*"]) {
             // After normalization, a path ends in `..` only if it has no other components. With a
             // root, as in `~/..`, it names a directory that contains a home directory.
             [] | [.., ".."] => !self.root.is_empty(),

@@ -2,7 +2,6 @@
 //! must stop or may continue, for example because the kill switch was engaged (`halt`) or an
 //! approver decided about one of its calls (`approval`).
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::Json;
@@ -131,7 +130,7 @@ pub async fn poll_events(
 pub async fn watch_sessions(
     client: CallerClient,
     Body(watch): Body<Watch>,
-) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
+) -> Result<Sse<impl Stream<Item = Result<Event, !>>>, Problem> {
     open(client, watch.sessions).await
 }
 
@@ -171,14 +170,14 @@ pub async fn update_watch(
 pub async fn watch_session(
     Path(session): Path<String>,
     client: CallerClient,
-) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
+) -> Result<Sse<impl Stream<Item = Result<Event, !>>>, Problem> {
     open(client, vec![session]).await
 }
 
 async fn open(
     client: CallerClient,
     session_ids: Vec<String>,
-) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
+) -> Result<Sse<impl Stream<Item = Result<Event, !>>>, Problem> {
     let watch = proto::WatchControlRequest { session_ids };
     let updates = client.subscribe(watch).await?;
     // An error ends the stream. The client reconnects and receives the current state again.

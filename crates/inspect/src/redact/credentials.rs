@@ -42,7 +42,7 @@ pub(super) fn is_credential_name(name: &str, is_number: bool) -> bool {
     // The separator distinguishes `db_pass` from `bypass`.
     let is_pass = name.ends_with("_pass");
     let name = name.replace(['-', '_', '.', ' '], "");
-    let singular = name.strip_suffix('s').unwrap_or(&name);
+    let singular = name.trim_suffix('s');
     let is_token = name.ends_with("token") && !PAGINATION_NAMES.iter().any(|ending| name.ends_with(ending));
     name == "token"
         || is_pass

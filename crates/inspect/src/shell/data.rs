@@ -68,7 +68,7 @@ pub(super) struct Data {
 impl Data {
     /// Returns the entry for the lowercase file name of a program.
     pub fn program(&self, name: &str) -> Option<&Entry> {
-        let name = name.strip_suffix(".exe").unwrap_or(name);
+        let name = name.trim_suffix(".exe");
         self.programs.subcommand(name).or_else(|| {
             let package = name.split('@').next().unwrap_or(name);
             let unversioned = package.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');

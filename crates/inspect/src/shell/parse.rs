@@ -521,6 +521,6 @@ fn is_bare(word: &[Part<'_>], text: &str) -> bool {
 
 /// Returns whether a word has the form `name=…` or `name+=…`.
 pub(super) fn is_assignment(word: &[Part<'_>]) -> bool {
-    let has_name = |(name, _): (&str, &str)| is_name(name.strip_suffix('+').unwrap_or(name));
+    let has_name = |(name, _): (&str, &str)| is_name(name.trim_suffix('+'));
     matches!(word.first(), Some(Part::Bare(text)) if text.split_once('=').is_some_and(has_name))
 }

@@ -97,8 +97,8 @@ fn delimited(text: &str, delimiter: char, is_regex: bool) -> Option<&str> {
 
 /// Returns the text after the `]` that ends a bracket expression.
 pub(super) fn after_brackets(inside: &str) -> Option<&str> {
-    let rest = inside.strip_prefix('^').unwrap_or(inside);
-    let mut rest = rest.strip_prefix(']').unwrap_or(rest);
+    let rest = inside.trim_prefix('^');
+    let mut rest = rest.trim_prefix(']');
     loop {
         let (before, after) = rest.split_once(']')?;
         // This `]` only ends a class such as `[:alpha:]`.

@@ -3,7 +3,6 @@
 //! Each request is sent through a connection pool, so that it is retried and failed over in the
 //! same way as the request of a command.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::http::{Request, Response};
@@ -35,7 +34,7 @@ impl Forwarder {
         let forwarder = Arc::new(self);
         let service = service_fn(move |request| {
             let forwarder = Arc::clone(&forwarder);
-            async move { Ok::<_, Infallible>(Box::pin(forwarder.forward(request)).await) }
+            async move { Ok::<_, !>(Box::pin(forwarder.forward(request)).await) }
         });
         RpcClient::new(Rpcs::new(service))
     }

@@ -106,7 +106,7 @@ pub fn check_arguments(headers: &HeaderMap, arguments: &Json<'_>, schema: &Value
             Some(text) => text == sent,
             None => {
                 let text = value.to_string();
-                let integer = |text: &str| text.strip_suffix(".0").unwrap_or(text).to_owned();
+                let integer = |text: &str| text.trim_suffix(".0").to_owned();
                 !value.is_null() && integer(&text) == integer(sent)
             }
         })
@@ -155,10 +155,7 @@ fn check(headers: &HeaderMap, name: &str, is_expected: impl Fn(&str) -> bool) ->
 
 fn decode(value: &HeaderValue) -> Option<String> {
     let text = value.to_str().ok()?;
-    match text
-        .strip_prefix("=?base64?")
-        .and_then(|rest| rest.strip_suffix("?="))
-    {
+    match text.strip_circumfix("=?base64?", "?=") {
         Some(encoded) => String::from_utf8(Base64::decode_vec(encoded).ok()?).ok(),
         None => Some(text.to_owned()),
     }

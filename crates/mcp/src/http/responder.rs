@@ -3,7 +3,6 @@
 //! The format is chosen as late as possible. A stream starts when the server starts one, or when
 //! the proxy has a progress notification to send.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 /// The number of events that may wait for a slow client.
 const QUEUE_LENGTH: usize = 4;
 
-pub type Body = StreamBody<BoxStream<'static, Result<Frame<Bytes>, Infallible>>>;
+pub type Body = StreamBody<BoxStream<'static, Result<Frame<Bytes>, !>>>;
 
 #[derive(Clone)]
 pub struct Responder {

@@ -3,8 +3,6 @@
 //! These requests have no output limit, and many responses report no usage. Reading a request
 //! therefore also produces the usage that is charged if the response has none.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use futures::FutureExt as _;
 
@@ -52,7 +50,7 @@ impl Form {
         if !body.trim_ascii_start().starts_with(b"--") {
             return Err(InvalidRequest::Form);
         }
-        let chunks = futures::stream::iter([Ok::<_, Infallible>(body.clone())]);
+        let chunks = futures::stream::iter([Ok::<_, !>(body.clone())]);
         let mut parts = multer::Multipart::new(chunks, boundary);
         let read = async {
             let mut form = Form::default();

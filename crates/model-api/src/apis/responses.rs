@@ -217,7 +217,7 @@ pub fn add_missing_tool_result(body: &[u8], error: &[u8]) -> Option<Bytes> {
     let message = error["error"]["message"].text();
     let (call_id, kind) = MISSING_RESULT_ERRORS
         .into_iter()
-        .find_map(|(prefix, kind)| Some((message.strip_prefix(prefix)?.strip_suffix('.')?, kind)))?;
+        .find_map(|(prefix, kind)| Some((message.strip_circumfix(prefix, '.')?, kind)))?;
     let mut body = Json::parse(body).ok()?;
     let mut input = match body.remove("input") {
         Json::Array(items) => items,
@@ -499,7 +499,7 @@ fn is_call(item: &Json) -> bool {
 
 /// Returns whether an event might carry a part of a call, which is assumed for unknown events.
 fn is_fragment(kind: &str, data: &Json) -> bool {
-    let name = kind.strip_prefix("response.").unwrap_or(kind);
+    let name = kind.trim_prefix("response.");
     !matches!(kind, ITEM_ADDED | ITEM_DONE)
         && !PASSIVE_EVENTS.iter().any(|prefix| name.starts_with(prefix))
         && [

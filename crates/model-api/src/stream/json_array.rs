@@ -34,7 +34,7 @@ impl JsonArrayCodec {
                     }
                     self.push(byte);
                     if self.depth == 1 {
-                        let data = String::from_utf8_lossy(&std::mem::take(&mut self.element)).into_owned();
+                        let data = String::from_utf8_lossy_owned(std::mem::take(&mut self.element));
                         return Ok(Some(Event { name: None, data }));
                     }
                 }

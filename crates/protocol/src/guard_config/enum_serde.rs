@@ -61,7 +61,7 @@ string_enum! {
 
 /// Returns the name of a value in guard files, or `None` for the `UNSPECIFIED` value.
 fn short_name(prefix: &str, name: &str) -> Option<String> {
-    let short_name = name.strip_prefix(prefix).unwrap_or(name).to_ascii_lowercase();
+    let short_name = name.trim_prefix(prefix).to_ascii_lowercase();
     (short_name != "unspecified").then_some(short_name)
 }
 

@@ -11,7 +11,6 @@
 //! for its stream, because a stream starts with the stops that are in effect.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -281,11 +280,11 @@ impl Group {
     async fn follow_during<T>(&self, events: &mut Option<Events>, work: impl Future<Output = T>) -> T {
         let follow = async {
             self.follow(events).await;
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
         tokio::select! {
             biased;
-            never = follow => match never {},
+            never = follow => never,
             output = work => output,
         }
     }

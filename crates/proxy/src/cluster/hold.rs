@@ -1,7 +1,6 @@
 //! Obtains the hold of a model call, and describes its outcome.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -197,7 +196,7 @@ impl Holds<'_> {
 
 impl Hold {
     /// Renews the hold after each third of its lifetime, until the future is dropped.
-    pub async fn renew(&self) -> Infallible {
+    pub async fn renew(&self) -> ! {
         let call = self.attempt.request();
         let heartbeat = sp::Heartbeat {
             session_id: self.session.id.clone(),

@@ -7,7 +7,6 @@
 //! would run the tool again.
 
 use std::collections::{HashMap, VecDeque};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -205,9 +204,9 @@ impl ToolCalls<'_> {
     }
 
     /// Renews the holds of allowed calls until the future is dropped.
-    pub async fn renew(&self, calls: &[AllowedCall]) -> Infallible {
+    pub async fn renew(&self, calls: &[AllowedCall]) -> ! {
         let Some(ttl) = calls.iter().map(|call| call.hold_ttl).min() else {
-            return std::future::pending().await;
+            std::future::pending().await
         };
         let heartbeat = sp::Heartbeat {
             session_id: self.session.id.clone(),

@@ -1,7 +1,6 @@
 //! Obtains verdicts and waits for approvals, for both model calls and tool calls.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use haltgate_client::{Attempt, Client, Wait};
@@ -104,7 +103,7 @@ pub async fn wait_for_approval(
 }
 
 /// Renews the holds of allowed calls after each third of `ttl`, until the future is dropped.
-pub async fn renew(client: &Client, heartbeat: &sp::Heartbeat, ttl: Duration) -> Infallible {
+pub async fn renew(client: &Client, heartbeat: &sp::Heartbeat, ttl: Duration) -> ! {
     let interval = (ttl / 3).max(RENEWAL_RETRY_DELAY);
     let mut delay = interval;
     loop {

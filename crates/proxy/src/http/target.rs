@@ -42,7 +42,7 @@ pub struct Target {
 
 /// Splits `/first/rest` into `first` and `/rest`.
 pub fn split_segment(path: &str) -> (&str, &str) {
-    let path = path.strip_prefix('/').unwrap_or(path);
+    let path = path.trim_prefix('/');
     path.split_at(path.find('/').unwrap_or(path.len()))
 }
 
@@ -245,7 +245,7 @@ fn check_google_query(query: &str) -> Result<(), Failure> {
         // Some servers treat a semicolon as a separator.
         name => GOOGLE_PARAMETERS.contains(&name) && !value.contains(';'),
     });
-    is_known.then_some(()).ok_or_else(|| {
+    is_known.ok_or_else(|| {
         let names = GOOGLE_PARAMETERS.join(", ");
         Failure::invalid_request(format_args!(
             "its query may contain only alt=sse, alt=json and the parameters {names}"

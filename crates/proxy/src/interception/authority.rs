@@ -103,7 +103,7 @@ mod tests {
         let mut roots = rustls::RootCertStore::empty();
         let root = CertificateDer::from_pem_slice(authority.certificate.as_bytes());
         roots.add(root.unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(haltgate_http_client::crypto_provider());
         let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider)
             .build()
             .unwrap();

@@ -226,7 +226,7 @@ impl RevocationChecker {
                 .iter()
                 .all(|role| user.identities.contains(role))
         });
-        has_roles.then_some(()).ok_or(CredentialError::RolesChanged)
+        has_roles.ok_or(CredentialError::RolesChanged)
     }
 
     /// Returns a credential if it is valid.

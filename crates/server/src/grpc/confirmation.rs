@@ -59,9 +59,7 @@ pub async fn check(cluster: &ClusterAccess, ctx: &RequestContext, request: &[u8]
         Requirement::Recent | Requirement::None => cluster.now() < at.plus(RECENT),
     });
     let reason = "a login needs a confirmation in the browser for this request; unattended programs need a service key";
-    is_confirmed
-        .then_some(())
-        .ok_or_else(|| RpcError::new(Code::ConfirmationRequired, reason))
+    is_confirmed.ok_or_else(|| RpcError::new(Code::ConfirmationRequired, reason))
 }
 
 /// Describes a request for the page on which the user confirms it.

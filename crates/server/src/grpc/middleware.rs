@@ -4,7 +4,6 @@
 //! metrics and traces. It adds Haltgate's error detail to the errors that tonic generates itself.
 //! It also delays the responses of a client that causes too many errors (tarpitting).
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -69,7 +68,7 @@ impl Middleware {
     /// Serves one request. This limits its body, calls the service with a timeout, records the
     /// metrics and the trace, delays the response to a client error if necessary, and limits the
     /// response body.
-    async fn handle(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
+    async fn handle(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Body>, !> {
         let rpc = Rpc::from_route(request.uri().path());
         // Unknown paths share one metric label, to bound the cardinality.
         let label = rpc.map_or("other", Rpc::path);

@@ -11,7 +11,6 @@
 //! This serves gRPC clients that have no certificate. Accepting them on the gRPC port would let
 //! anyone without a certificate compete with operators for that port.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -76,7 +75,7 @@ async fn serve(State((http, rpcs)): State<(Arc<HttpState>, Rpcs)>, request: Requ
                 rpcs.clone(),
                 request.map(axum::body::Body::new),
             )
-            .map(Ok::<_, Infallible>)
+            .map(Ok::<_, !>)
         });
         let Ok(mut response) = Box::pin(GrpcWebLayer::new().layer(grpc).oneshot(request)).await;
         disable_proxy_buffering(response.headers_mut());

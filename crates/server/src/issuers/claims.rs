@@ -229,7 +229,7 @@ fn field_value(sources: &[Claims], field: &str) -> Result<String, ClaimError> {
 fn first_match<'v>(claim: &str, pattern: &str, values: &'v [String]) -> Option<&'v str> {
     let pattern = normalize(claim, pattern);
     let matched = |value: &'v String| match pattern.split_once('*') {
-        Some((start, end)) => value.strip_prefix(start)?.strip_suffix(end),
+        Some((start, end)) => value.strip_circumfix(start, end),
         None => (*value == pattern).then_some(value.as_str()),
     };
     values.iter().filter_map(matched).min()

@@ -1,7 +1,6 @@
 //! Serves HTTP on accepted connections until the node stops or the client's certificate becomes
 //! invalid.
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::pin::pin;
 use std::sync::Arc;
@@ -210,7 +209,7 @@ pub fn serve<I, S, B>(
 ) -> impl Future<Output = ()> + Send + use<I, S, B>
 where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    S: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone + Send + Sync + 'static,
+    S: Service<Request<Body>, Response = Response<B>, Error = !> + Clone + Send + Sync + 'static,
     S::Future: Send,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
@@ -274,7 +273,7 @@ async fn serve_connection<I, S, B>(
     mut draining: watch::Receiver<bool>,
 ) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    S: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone + Send + Sync + 'static,
+    S: Service<Request<Body>, Response = Response<B>, Error = !> + Clone + Send + Sync + 'static,
     S::Future: Send,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
@@ -364,7 +363,7 @@ async fn serve_connection<I, S, B>(
 mod tests {
     use tokio::io::AsyncWriteExt as _;
 
-    use super::{Body, Incoming, Infallible, Request, Response, TokioIo, grpc, mpsc, service_fn};
+    use super::{Body, Incoming, Request, Response, TokioIo, grpc, mpsc, service_fn};
 
     // Frame types and flags from RFC 9113, and indexed headers from RFC 7541.
     const SETTINGS: [u8; 2] = [4, 0];
@@ -396,7 +395,7 @@ mod tests {
             if request.method() == "POST" {
                 posted.send(()).unwrap();
             }
-            std::future::pending::<Result<Response<Body>, Infallible>>()
+            std::future::pending::<Result<Response<Body>, !>>()
         });
         let http = grpc();
         let post = tokio::select! {

@@ -24,7 +24,6 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SanType,
 };
-use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore, version};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -214,7 +213,7 @@ impl TestNode {
     ) -> Result<impl tokio::io::AsyncRead + Unpin + use<>, BoxError> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.authority.pem.as_bytes())?)?;
-        let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let config = ClientConfig::builder_with_provider(Arc::new(haltgate_http_client::crypto_provider()))
             .with_protocol_versions(&[&version::TLS13])?
             .with_root_certificates(roots);
         let config = match client_cert {

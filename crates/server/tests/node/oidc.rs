@@ -9,7 +9,6 @@
 )]
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -174,7 +173,7 @@ async fn discovery(State(provider): State<Arc<Provider>>) -> Response {
     let issuer = match behavior {
         Behavior::Redirects => return Redirect::to("/keys").into_response(),
         Behavior::EndlessBody => {
-            let spaces = || Ok::<_, Infallible>(vec![b' '; 65_536]);
+            let spaces = || Ok::<_, !>(vec![b' '; 65_536]);
             return Body::from_stream(futures::stream::repeat_with(spaces)).into_response();
         }
         Behavior::WrongIssuer => "https://id.example",

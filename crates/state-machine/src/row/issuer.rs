@@ -279,7 +279,7 @@ impl Issuer {
 impl LoginSettings {
     fn validate(&self) -> Result<(), InvalidError> {
         for rule in &self.roles {
-            let role = rule.role.strip_prefix("cluster/").unwrap_or(&rule.role);
+            let role = rule.role.trim_prefix("cluster/");
             ensure(
                 matches!(role, "approver" | "operator" | "auditor" | "admin"),
                 "roles",

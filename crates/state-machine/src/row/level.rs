@@ -156,7 +156,7 @@ pub fn needs_ownership(identity: &str) -> bool {
 /// Returns whether a pattern can match a user who has one of `roles`.
 pub fn is_user_pattern(pattern: &Pattern, roles: &[&str]) -> bool {
     let text = pattern.as_str();
-    let user = text.strip_prefix("cluster/").unwrap_or(text).split_once('/');
+    let user = text.trim_prefix("cluster/").split_once('/');
     user.is_some_and(|(role, name)| {
         roles.contains(&role) && !name.is_empty() && !name.contains(['/', ':', ' '])
     })

@@ -179,8 +179,8 @@ impl CallApproval {
         let is_successor = successor.is_some_and(|successor| Some(successor.digest) == call.digest);
         // Bind the decision to this call's nonce, so that rule R4 accepts the call.
         let rebound = Transition {
-            original_nonce: Some(call.nonce).filter(|_| !is_successor),
-            successor_nonce: Some(call.nonce).filter(|_| is_successor),
+            original_nonce: (!is_successor).then_some(call.nonce),
+            successor_nonce: is_successor.then_some(call.nonce),
             ..approval.transition(ctx.now())
         };
         Self {

@@ -115,7 +115,7 @@ pub fn fill(guard: &mut Guard, list: &str, pattern: &str, size: usize, variant: 
         }
         "prerequisites" => {
             let not_succeeded = Some(Prerequisite { tool, within: None });
-            let given = Some(StateCondition {
+            let given = variant.is_multiple_of(2).then(|| StateCondition {
                 not_succeeded,
                 ..StateCondition::default()
             });
@@ -133,8 +133,7 @@ pub fn fill(guard: &mut Guard, list: &str, pattern: &str, size: usize, variant: 
             let given = Some(StateCondition {
                 labels,
                 ..StateCondition::default()
-            })
-            .filter(|_| variant.is_multiple_of(2));
+            });
             guard.rules = rules(size * 4, &|rule| {
                 (rule.given, rule.labels) = (given.clone(), Some(keywords(16..32)))
             });

@@ -382,7 +382,7 @@ fn initialize(dir: &Path, cache_bytes: usize, disk_monitor: &DiskMonitor) -> Res
     fail_point!(DirectoryHalfMade);
     let identity = Identity::generate()?;
     identity.write(dir)?;
-    if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+    if let Some(parent) = dir.parent().filter(|parent| !parent.is_empty()) {
         metadata::sync_dir(parent)?;
     }
     Ok(identity)

@@ -1,6 +1,5 @@
 //! The event stream of `sdk/python/haltgate/_transport/event_stream.py`, for one session.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -104,7 +103,7 @@ struct Stream {
 }
 
 impl Stream {
-    async fn read_until_failure(mut self) -> Result<Infallible, Failure> {
+    async fn read_until_failure(mut self) -> Result<!, Failure> {
         loop {
             wait_for("a keep-alive comment", Instant::now() + IDLE_TIMEOUT, self.read()).await?;
         }

@@ -43,10 +43,7 @@ pub(crate) fn key_bytes(code: &str) -> Vec<KeyByte> {
 
 /// Parses a byte literal such as `7`, `0x07`, `0b111` or `b'x'`.
 pub(crate) fn parse_byte(literal: &str) -> Option<u8> {
-    if let Some(character) = literal
-        .strip_prefix("b'")
-        .and_then(|rest| rest.strip_suffix('\''))
-    {
+    if let Some(character) = literal.strip_circumfix("b'", '\'') {
         return match character.as_bytes() {
             [byte] => Some(*byte),
             _ => None,

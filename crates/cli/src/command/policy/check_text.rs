@@ -94,7 +94,7 @@ fn kind_and_text(check: &Check) -> Result<(&'static str, String), CliError> {
     if text == "-" {
         text = input_file::read_stdin(TEXT_BYTES_MAX)?;
         // `echo` adds a line break, which would be a part of a path or a URL.
-        text.truncate(text.strip_suffix('\n').unwrap_or(&text).len());
+        text.truncate(text.trim_suffix('\n').len());
     }
     let kind = match (kind, text_kind::detect(&text)) {
         (Some(kind), _) => kind,

@@ -286,7 +286,6 @@ impl<'t> Parser<'t> {
 
     fn expect(&mut self, token: &str) -> Result<(), ExprError> {
         self.take(token)
-            .then_some(())
             .ok_or_else(|| self.error(format!("expected `{token}`")))
     }
 

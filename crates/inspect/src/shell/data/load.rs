@@ -318,7 +318,7 @@ impl Loader {
     }
 
     fn role(&self, name: &str) -> Result<Role, String> {
-        if let Some(patterns) = name.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) {
+        if let Some(patterns) = name.strip_circumfix('{', '}') {
             return Ok(Role::OneOf(patterns.split('|').map(String::from).collect()));
         }
         Ok(match name {

@@ -108,6 +108,6 @@ fn deleted_names<'o>(options: &'o [GivenOption<'_>]) -> Option<Vec<&'o str>> {
 }
 
 fn is_output_pattern(pattern: &str) -> bool {
-    is_alphanumeric_or(pattern.strip_prefix('*').unwrap_or(pattern), b"._-")
+    is_alphanumeric_or(pattern.trim_prefix('*'), b"._-")
         && (is_output_directory(pattern) || has_output_extension(pattern))
 }
