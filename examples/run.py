@@ -52,7 +52,7 @@ def main() -> int:
     if len(sys.argv) != 2 or not Path(sys.argv[1]).is_file():
         sys.exit("usage: python examples/run.py EXAMPLE, such as examples/python/wrapped_client.py")
     example = Path(sys.argv[1]).resolve()
-    interpreter = ["node", "--import", "tsx"] if example.suffix == ".ts" else [sys.executable]
+    interpreter = "node" if example.suffix == ".ts" else sys.executable
     # The example must not use the caller's cluster or provider accounts.
     ignored = ("HALTGATE_", "OPENAI_", "ANTHROPIC_", "GOOGLE_", "GEMINI_", "CLAUDE")
     environment = {name: value for name, value in os.environ.items() if name == "HALTGATE_BIN" or not name.startswith(ignored)}
@@ -71,7 +71,7 @@ def main() -> int:
             "CREWAI_TRACING_ENABLED": "false",
             "OPENAI_AGENTS_DISABLE_TRACING": "1",
         }
-        return subprocess.call([*interpreter, example], cwd=example.parent, env=environment)
+        return subprocess.call([interpreter, example], cwd=example.parent, env=environment)
 
 
 if __name__ == "__main__":

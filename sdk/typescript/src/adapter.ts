@@ -438,7 +438,7 @@ function joinPath(...parts: (string | undefined)[]): string {
   return parts.filter(Boolean).join("/");
 }
 
-/** Works like `AbortSignal.any`, whose result Node 20 can garbage collect while it is in use. */
+/** Works like `AbortSignal.any`, but the result stops following `signals` after `release`. */
 export function anySignal(signals: (AbortSignal | undefined)[]): {
   signal: AbortSignal;
   release(): void;

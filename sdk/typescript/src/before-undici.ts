@@ -3,7 +3,7 @@
 import { createRequire } from "node:module";
 
 // The first copy of `undici` supplies the dispatcher of the global `fetch`. This loads Node's own
-// copy, because with a newer one, the `fetch` of Node 20 fails if it is given a `Content-Length`.
+// copy, so that importing this package does not change how the program's requests are sent.
 Reflect.get(globalThis, "Response");
 
 // `undici` is a CommonJS package. In a bundle in the ES module format, esbuild replaces its `require`

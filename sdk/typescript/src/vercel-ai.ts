@@ -13,7 +13,7 @@
  * error.
  */
 
-import type { UnderlyingSource } from "node:stream/web";
+import type { UnderlyingDefaultSource } from "node:stream/web";
 import { isDeepStrictEqual } from "node:util";
 
 import type { LanguageModel, LanguageModelMiddleware, Tool, ToolSet } from "ai";
@@ -265,7 +265,7 @@ function followedStream(source: ModelStream, step: Step): ModelStream {
   const reader = source.getReader();
   const cancel = async () => void (await Promise.allSettled([reader.cancel(), step.end()]));
   step.signal.addEventListener("abort", cancel);
-  const parts: UnderlyingSource<StreamPart> = {
+  const parts: UnderlyingDefaultSource<StreamPart> = {
     async pull(stream) {
       const { done, value: part } = await step.send(() => reader.read());
       if (done) return step.end().then(() => stream.close());

@@ -209,7 +209,7 @@ export class Fixture {
       stdio: ["ignore", "pipe", "inherit"],
     });
     const line = await createInterface(this.#server.stdout!)[Symbol.asyncIterator]().next();
-    this.url = JSON.parse(line.value).url;
+    this.url = JSON.parse(line.value!).url;
     this.cluster = await Cluster.start(BINARY);
     const spy = async (url: any, init: any) => {
       if (String(url).endsWith("/outcome")) this.reports.push(JSON.parse(init.body));

@@ -18,6 +18,7 @@ import * as haltgate from "../src/index.js";
 
 import OpenAI from "openai";
 import undici, { Agent, MockAgent, Pool, ProxyAgent } from "undici";
+import undici6 from "undici6";
 
 import { PATH_SETS, PROVIDERS } from "../src/models/provider-data.js";
 import { findTarget } from "../src/models/target.js";
@@ -79,9 +80,9 @@ describe("a model request", () => {
     });
     return text((await once(sent.end(POST.body), "response"))[0]);
   };
-  const ask = (fetch: any, session = haltgate.currentSession()) =>
+  const ask = (fetch: any, session = haltgate.currentSession(), fetchOptions = {}) =>
     session
-      .wrap(new OpenAI({ apiKey: "key", baseURL: `${origin}/v1`, fetch }))
+      .wrap(new OpenAI({ apiKey: "key", baseURL: `${origin}/v1`, fetch, fetchOptions }))
       .chat.completions.create(CHAT);
   /** Returns how many requests the provider has received, and how many were counted. */
   const count = (send: () => Promise<unknown>) =>
@@ -101,6 +102,15 @@ describe("a model request", () => {
     "a MockAgent that passes it on": () => post(new MockAgent({ connect: { ca } })),
     "a client's own fetch": () =>
       ask((url: string, init: object) => undici.fetch(url, { ...init, dispatcher: trusting() })),
+    "an older undici, whose fetch is given a Content-Length": () =>
+      ask(
+        (url: string, init: any) => {
+          const headers = [...init.headers, ["content-length", String(init.body.length)]];
+          return undici6.fetch(url, { ...init, headers });
+        },
+        haltgate.currentSession(),
+        { dispatcher: new undici6.Agent({ connect: { ca } }) },
+      ),
     "an https.Agent": () => request({ agent: new https.Agent({ ca }) }),
   })) {
     test(`keeps the CA of ${name}`, async () => assert.deepEqual(await count(send), [1, 1]));

@@ -123,7 +123,7 @@ function divertHttp2(): void {
       const request = session.request.bind(session);
       const origin = URL.canParse(args[0]) ? new URL(args[0]).origin : "";
       session.request = (given, options) => {
-        const { ":method": method = "GET", ":path": path = "" } = { ...given };
+        const { ":method": method = "GET", ":path": path = "" } = Object(given);
         const selection = select(String(method), origin + path, { ...given });
         if (!selection) return request(given, options);
         const settings = async () => ({ ...args[1], proxy: "" });

@@ -8,7 +8,7 @@
 import "../before-undici.js";
 
 import { subscribe } from "node:diagnostics_channel";
-import { Agent, type Dispatcher, EnvHttpProxyAgent, ProxyAgent } from "undici";
+import undici, { Agent, type Dispatcher, EnvHttpProxyAgent, ProxyAgent } from "undici";
 
 import { withoutMocks } from "../connections.js";
 import { notMetered } from "../errors.js";
@@ -41,8 +41,9 @@ export function proxyDispatcher({ target }: Exchange, url: URL): Dispatcher {
   const key = `${isLocal} ${ca}`;
   if (!agents.has(key)) {
     const connect = ca ? { ca: [defaultCas(), ca] } : {};
-    const remote = { connect, requestTls: connect, httpProxy: "" };
-    agents.set(key, isLocal ? new Agent({ connect }) : new EnvHttpProxyAgent(remote));
+    const local = { connect, allowH2: false };
+    const remote = { ...local, requestTls: connect, httpProxy: "" };
+    agents.set(key, isLocal ? new Agent(local) : new EnvHttpProxyAgent(remote));
   }
   return agents.get(key)!;
 }
@@ -78,7 +79,7 @@ function divert(dispatcher: object, options: any, handler: any): boolean {
   // The interceptor `dns` puts an address into the origin, and moves the name to this header.
   const { protocol, host } = new URL(options.origin);
   const upstream = `${protocol}//${headers.get("host") ?? host}${options.path}`;
-  // The `fetch` of Node 20 repeats a length that it was given.
+  // The `fetch` of undici 6 repeats a length that it was given.
   const length = headers.get("content-length");
   if (length) headers.set("content-length", length.split(",")[0]!);
   const send = (url: URL) => {
@@ -93,7 +94,9 @@ function divert(dispatcher: object, options: any, handler: any): boolean {
       headersTimeout,
       bodyTimeout,
     };
-    withoutMocks(() => proxyDispatcher(exchange, url).dispatch(request, handler));
+    // The wrapper also accepts the handlers of undici 6 and 7. Bun has no named export for it.
+    const wrapper = new undici.Dispatcher1Wrapper(proxyDispatcher(exchange, url));
+    withoutMocks(() => wrapper.dispatch(request, handler));
   };
   const fail = (error: unknown) =>
     handler.onResponseError ? handler.onResponseError(null, error) : handler.onError(error);

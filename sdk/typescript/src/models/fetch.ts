@@ -107,7 +107,7 @@ function passDown(exchange: Exchange, inner: Fetch, input: Input, init?: Request
   divertNodeHttp();
   if (inner !== lowestFetch || inner instanceof Function) return inner(input, init);
   // Under Jest, `fetch` and its default dispatcher belong to a global object that is out of reach.
-  const dispatcher = Reflect.get(globalThis, Symbol.for("undici.globalDispatcher.1"));
+  const dispatcher = Reflect.get(globalThis, Symbol.for("undici.globalDispatcher.2"));
   return (inner as Fetch)(input, { dispatcher, ...init });
 }
 

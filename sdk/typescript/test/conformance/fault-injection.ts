@@ -5,31 +5,16 @@
  * the functions of the adapter's modules.
  */
 
-import module, { type LoadFnOutput, type LoadHook } from "node:module";
+import { type LoadFnOutput, registerHooks } from "node:module";
 import { basename } from "node:path";
 
 import { type Node, parse } from "acorn";
 
 const globals = globalThis as { haltgateOnStatement?: (statement: string) => void };
-// The beginnings of the URLs to instrument. Only the loader's copy of this module has them.
-let prefixes: string[] = [];
 
 /** Instruments the modules whose URLs start with one of `urls`, unless they are already loaded. */
 export function instrument(urls: string[]): void {
-  // If Node has synchronous hooks, a TypeScript loader uses them, and must run before this hook.
-  const { registerHooks } = module as { registerHooks?: (hooks: object) => void };
-  if (!registerHooks || !canMixHooks()) return module.register(import.meta.url, { data: urls });
-  registerHooks({
-    load: (url: string, context: object, next: (url: string, context: object) => LoadFnOutput) =>
-      addHooks(urls, url, next(url, context)),
-  });
-}
-
-/** Before these versions of Node, tsx uses asynchronous hooks, which a synchronous hook breaks. */
-function canMixHooks(): boolean {
-  const { node } = process.versions;
-  const first = ["22.22.3", "24.11.1"].find((version) => parseInt(version) === parseInt(node));
-  return node.localeCompare(first ?? "25.1.0", "en", { numeric: true }) >= 0;
+  registerHooks({ load: (url, context, next) => addHooks(urls, url, next(url, context)) });
 }
 
 /** Returns the instrumented statements that `run` executes, and makes `fault` throw. */
@@ -57,15 +42,6 @@ export async function traceStatements(
     process.off("uncaughtException", ignoreInjected);
   }
 }
-
-/** The loader hook that receives the data from `instrument`. */
-export function initialize(urls: string[]): void {
-  prefixes = urls;
-}
-
-/** The loader hook that instruments a module. */
-export const load: LoadHook = async (url, context, nextLoad) =>
-  addHooks(prefixes, url, await nextLoad(url, context));
 
 function addHooks(urls: string[], url: string, loaded: LoadFnOutput): LoadFnOutput {
   if (!urls.some((prefix) => url.startsWith(prefix))) return loaded;

@@ -3,7 +3,6 @@
 import { once } from "node:events";
 import { z } from "zod";
 
-import { anySignal } from "../../src/adapter.js";
 import type { Driver, ScenarioTool } from "./driver.js";
 import { FAILING_AMOUNT, FAILURE_RESULT_AMOUNT, MCP_ERROR_AMOUNT, SLOW_AMOUNT } from "./driver.js";
 import type { Json } from "./recorder.js";
@@ -49,7 +48,7 @@ export class Tools {
       return { content: [{ type: "text", text: "no funds" }], isError: true };
     }
     if (amount === SLOW_AMOUNT) {
-      const stop = anySignal([this.released.signal, signal]).signal;
+      const stop = AbortSignal.any([this.released.signal, ...(signal ? [signal] : [])]);
       if (!stop.aborted) await once(stop, "abort");
       throw stop.reason;
     }

@@ -33,7 +33,9 @@ export function runProgram(name: string, source: string): string {
     fs.writeFileSync(join(directory, "tsconfig.json"), settings);
 
     const args = ["-B", join(EXAMPLES, "run.py"), join(directory, `${name}.ts`)];
-    const { status, stdout, stderr } = spawnSync("python3", args, { encoding: "utf8" });
+    // tsx applies the paths, and compiles the sources of this package.
+    const env = { ...process.env, NODE_OPTIONS: `--import ${import.meta.resolve("tsx")}` };
+    const { status, stdout, stderr } = spawnSync("python3", args, { encoding: "utf8", env });
     assert.equal(status, 0, stderr);
     assert.doesNotMatch(stderr, /haltgate:/);
     return stdout;

@@ -2,7 +2,6 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { join } from "node:path";
 import { describe, test } from "node:test";
 import { promisify } from "node:util";
 
@@ -10,8 +9,6 @@ import { toNanos } from "../../src/units.js";
 import { Fixture } from "../model-fixture.js";
 
 const TOOLS = process.env.HALTGATE_WEB_TOOLS!;
-// Mastra needs a newer Node.js than the other tests use.
-const NODE = join(TOOLS, "node_modules/.bin/node");
 const BUDGET = "0.60";
 // The prices of an input and an output token, in nano-USD.
 const GPT = [2500, 10_000] as const;
@@ -85,7 +82,10 @@ describe("a library under init", () => {
       const { PATH, HALTGATE_BIN } = process.env;
       const env = { PATH, HALTGATE_BIN, OPENAI_API_KEY: "key", ANTHROPIC_API_KEY: "key" };
       const args = ["--input-type=module", "--eval", program(library), fixture.url];
-      const { stdout, stderr } = await promisify(execFile)(NODE, args, { cwd: TOOLS, env });
+      const { stdout, stderr } = await promisify(execFile)(process.execPath, args, {
+        cwd: TOOLS,
+        env,
+      });
       const [answers, remaining] = JSON.parse(stdout.trim().split("\n").at(-1)!);
       const [bill, budget] = [(await total()) - before, Number(toNanos(BUDGET))];
       t.diagnostic(`The bill is ${((100 * bill) / budget).toFixed(1)} % of the budget.`);

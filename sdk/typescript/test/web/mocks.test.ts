@@ -2,14 +2,12 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { join } from "node:path";
 import { describe, test } from "node:test";
 import { promisify } from "node:util";
 
 import { Fixture } from "../model-fixture.js";
 
 const TOOLS = process.env.HALTGATE_WEB_TOOLS!;
-const NODE = join(TOOLS, "node_modules/.bin/node");
 const msw = (name: string) => `
 const [{ http }, { setupServer }] = [await import("${name}"), await import("${name}/node")];
 setupServer(http.post(origin + MOCKED, () => Response.json({ object: "mock" }))).listen();`;
@@ -45,7 +43,10 @@ describe("a mock", () => {
       test(`${name} ${order} init`, async () => {
         const before = (await fixture.stats()).received;
         const args = ["--input-type=module", "--eval", program(setup), fixture.url];
-        const { stdout } = await promisify(execFile)(NODE, args, { cwd: TOOLS, timeout: 60_000 });
+        const { stdout } = await promisify(execFile)(process.execPath, args, {
+          cwd: TOOLS,
+          timeout: 60_000,
+        });
         assert.equal(stdout, "mock mock response not_metered mock mock 1\n");
         assert.equal((await fixture.stats()).received, before + 1);
       });
