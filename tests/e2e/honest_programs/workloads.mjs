@@ -89,7 +89,7 @@ const WORKLOADS = {
 };
 
 const [name, mode] = process.argv.slice(2);
-// The `fetch` of Node.js 20 ignores HTTPS_PROXY, through which the scripted provider is reached.
+// By default, `fetch` ignores HTTPS_PROXY, through which the scripted provider is reached.
 const { EnvHttpProxyAgent, setGlobalDispatcher } = require("undici");
 setGlobalDispatcher(new EnvHttpProxyAgent());
 if (mode === "init") {
