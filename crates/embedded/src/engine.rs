@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::mem::DropGuard;
 use std::sync::mpsc::SyncSender;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -26,7 +27,7 @@ use haltgate_protocol::{Code, RpcError, ValidationError};
 use haltgate_state_machine::command::{Principal, RecordHeartbeats};
 use haltgate_state_machine::row::{ApprovalStatus, Read as _};
 use haltgate_state_machine::{Command, Event, query};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::approval::Decision;
@@ -140,7 +141,8 @@ impl Engine {
         operation: impl FnOnce(&mut State) -> Result<T, RpcError>,
     ) -> Result<T, RpcError> {
         let now = self.clock.now();
-        let mut state = self.state.lock();
+        // With an unfair unlock, a thread that calls in a loop could delay the kill switch indefinitely.
+        let mut state = DropGuard::new(self.state.lock(), MutexGuard::unlock_fair);
         if state.is_closed {
             return Err(RpcError::unavailable("the embedded Haltgate has been dropped"));
         }
