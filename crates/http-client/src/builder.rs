@@ -26,10 +26,10 @@ pub enum BuildError {
     Client(#[from] reqwest::Error),
 }
 
-/// Returns the algorithms for every TLS client and server. They include no post-quantum key exchange.
+/// Returns the algorithms of ring, which all of Haltgate's TLS clients and servers use.
 #[expect(
     deprecated,
-    reason = "the replacement, AWS-LC, is a second cryptography library to build"
+    reason = "ring has no post-quantum key exchange, but AWS-LC would be a second cryptography library"
 )]
 pub fn crypto_provider() -> CryptoProvider {
     ring::default_provider()

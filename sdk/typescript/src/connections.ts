@@ -170,7 +170,7 @@ export class Connections {
           typeof options.connect === "function" ? options.connect : buildConnector({ socketPath }),
         );
         return new Pool(origin, {
-          // Otherwise, the pool opens no second connection until the first handshake has ended.
+          // With HTTP/2, the pool opens no second connection until the first handshake has ended.
           allowH2: false,
           connections: isLong ? null : MAX_CONNECTIONS,
           keepAliveTimeout: MAX_IDLE_MS,

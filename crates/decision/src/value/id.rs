@@ -109,55 +109,33 @@ macro_rules! id {
     };
 }
 
-id!(
+id! {
     /// Identifies an organization (a tenant).
-    OrganizationId,
-    "organization_id",
-    64,
-    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
-    is_name
-);
-id!(
+    OrganizationId, "organization_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+}
+id! {
     /// Identifies an agent within its organization.
-    AgentId,
-    "agent_id",
-    64,
-    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
-    is_name
-);
-id!(
+    AgentId, "agent_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+}
+id! {
     /// Identifies a guard (a set of limits and policy rules) within its organization.
-    GuardId,
-    "guard_id",
-    64,
-    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
-    is_name
-);
-id!(
+    GuardId, "guard_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+}
+id! {
     /// Identifies a session. The cluster generates it.
-    SessionId,
-    "session_id",
-    64,
-    "1 to 64 characters from [A-Za-z0-9._:-]",
-    |text| { text.bytes().all(|byte| is_name_byte(byte) || byte == b':') }
-);
-id!(
+    SessionId, "session_id", 64, "1 to 64 characters from [A-Za-z0-9._:-]", |text| {
+        text.bytes().all(|byte| is_name_byte(byte) || byte == b':')
+    }
+}
+id! {
     /// An idempotency key, which a client supplies so that the cluster can recognize a retry.
-    RequestId,
-    "request_id",
-    64,
-    "1 to 64 visible ASCII characters",
-    is_visible
-);
-id!(
+    RequestId, "request_id", 64, "1 to 64 visible ASCII characters", is_visible
+}
+id! {
     /// Identifies one attempt of a client to execute a call. The client repeats it on its own
     /// retries, so the cluster can tell them from those of another process.
-    AttemptToken,
-    "attempt",
-    64,
-    "1 to 64 visible ASCII characters",
-    is_visible
-);
+    AttemptToken, "attempt", 64, "1 to 64 visible ASCII characters", is_visible
+}
 
 impl RequestId {
     /// The prefix of a *timed ID*, which a client generates for a call. It is followed by 32
@@ -192,80 +170,51 @@ impl AttemptToken {
     }
 }
 
-id!(
+id! {
     /// A name that an agent chooses for one of its runs. Registering with the same key returns the
     /// same session.
-    SessionKey,
-    "session_key",
-    128,
-    "1 to 128 visible ASCII characters",
-    is_visible
-);
-id!(
+    SessionKey, "session_key", 128, "1 to 128 visible ASCII characters", is_visible
+}
+id! {
     /// Identifies an API key or another credential of a caller that has no client certificate.
-    CredentialId,
-    "key_id",
-    32,
-    "1 to 32 ASCII letters or digits",
-    |text| { text.bytes().all(|b| b.is_ascii_alphanumeric()) }
-);
-id!(
+    CredentialId, "key_id", 32, "1 to 32 ASCII letters or digits", |text| {
+        text.bytes().all(|b| b.is_ascii_alphanumeric())
+    }
+}
+id! {
     /// Identifies an approval request. The cluster generates it.
-    ApprovalId,
-    "approval_id",
-    64,
-    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
-    is_name
-);
-id!(
+    ApprovalId, "approval_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+}
+id! {
     /// The name of a tool, as spelled by the agent.
-    ToolName,
-    "tool_name",
-    128,
-    "1 to 128 characters without control characters",
-    |text| { !text.chars().any(char::is_control) },
-    SpellingCache
-);
-id!(
+    ToolName, "tool_name", 128, "1 to 128 characters without control characters", |text| {
+        !text.chars().any(char::is_control)
+    }, SpellingCache
+}
+id! {
     /// The name of a budget.
-    BudgetName,
-    "budget",
-    64,
-    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
-    is_name
-);
-id!(
+    BudgetName, "budget", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+}
+id! {
     /// A team, a user or the value of a tag. An email address is valid, and is converted to lowercase.
     AttributeValue, "value", 128, "1 to 128 visible ASCII characters other than `/`, `,`, `=` and `*`", |text| {
         is_visible(text) && !text.contains(['/', ',', '=', '*'])
     }; AttributeValue::normalize
-);
-id!(
+}
+id! {
     /// Identifies a signing key.
-    KeyId,
-    "key_id",
-    64,
-    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
-    is_name
-);
+    KeyId, "key_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+}
 
-id!(
+id! {
     /// Identifies a policy rule within its guard.
-    RuleId,
-    "rule_id",
-    64,
-    "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot",
-    is_name
-);
+    RuleId, "rule_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+}
 
-id!(
+id! {
     /// A user-defined name for a label, a tool type or an operation.
-    Keyword,
-    "name",
-    32,
-    "1 to 32 characters from [A-Za-z0-9._-], not starting with a dot",
-    is_name
-);
+    Keyword, "name", 32, "1 to 32 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+}
 
 impl AttributeValue {
     /// Converts an email address to lowercase, because identity providers ignore its case.

@@ -115,7 +115,7 @@ pub fn fill(guard: &mut Guard, list: &str, pattern: &str, size: usize, variant: 
         }
         "prerequisites" => {
             let not_succeeded = Some(Prerequisite { tool, within: None });
-            let given = variant.is_multiple_of(2).then(|| StateCondition {
+            let given = Some(StateCondition {
                 not_succeeded,
                 ..StateCondition::default()
             });
@@ -130,7 +130,7 @@ pub fn fill(guard: &mut Guard, list: &str, pattern: &str, size: usize, variant: 
                     .into_iter()
                     .map(|label| LabelTest { label, at_least: 1 }),
             );
-            let given = Some(StateCondition {
+            let given = variant.is_multiple_of(2).then(|| StateCondition {
                 labels,
                 ..StateCondition::default()
             });

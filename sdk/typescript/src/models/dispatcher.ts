@@ -41,9 +41,9 @@ export function proxyDispatcher({ target }: Exchange, url: URL): Dispatcher {
   const key = `${isLocal} ${ca}`;
   if (!agents.has(key)) {
     const connect = ca ? { ca: [defaultCas(), ca] } : {};
-    const local = { connect, allowH2: false };
-    const remote = { ...local, requestTls: connect, httpProxy: "" };
-    agents.set(key, isLocal ? new Agent(local) : new EnvHttpProxyAgent(remote));
+    const common = { connect, allowH2: false };
+    const remote = { ...common, requestTls: connect, httpProxy: "" };
+    agents.set(key, isLocal ? new Agent(common) : new EnvHttpProxyAgent(remote));
   }
   return agents.get(key)!;
 }
@@ -94,7 +94,8 @@ function divert(dispatcher: object, options: any, handler: any): boolean {
       headersTimeout,
       bodyTimeout,
     };
-    // The wrapper also accepts the handlers of undici 6 and 7. Bun has no named export for it.
+    // The wrapper converts the handlers of undici 6 and 7. It is read from the default export,
+    // because Bun lacks the named export.
     const wrapper = new undici.Dispatcher1Wrapper(proxyDispatcher(exchange, url));
     withoutMocks(() => wrapper.dispatch(request, handler));
   };
