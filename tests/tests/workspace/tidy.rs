@@ -48,7 +48,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "state-machine",
         ],
     ),
-    ("archive", &["audit", "decision", "state-machine"]),
+    ("archive", &["audit", "decision", "http-client", "state-machine"]),
     ("http-api", &["decision", "guarded-call", "protocol"]),
     ("http-client", &[]),
     ("limits", &["protocol"]),
