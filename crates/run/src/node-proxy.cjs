@@ -18,6 +18,8 @@ const proxyUrl = typeof Deno === "undefined" && process.env.HTTPS_PROXY;
 if (proxyUrl) {
   const alternatives = patterns.replace(/\./g, "\\.").replace(/\*/g, "[\\w-]*").replace(/,/g, "|");
   const modelHosts = new RegExp(`^(${alternatives})\\.?$`, "i");
+  // The SDK's proxy connects on behalf of the program, and must take the same route.
+  globalThis[Symbol.for("haltgate.runProxyFor")] = (host) => (modelHosts.test(host) ? proxyUrl : "");
   const connect = tls.connect;
   tls.connect = function (...args) {
     const options = { ...args.find((argument) => argument && typeof argument === "object") };

@@ -36,7 +36,12 @@ type ModelStream = Awaited<ReturnType<Model["doStream"]>>["stream"];
 type StreamPart = ModelStream extends ReadableStream<infer Part> ? Part : never;
 type Execute = NonNullable<Tool["execute"]>;
 type ExecuteOptions = Parameters<Execute>[1];
+type ToolResult = Parameters<NonNullable<Tool["toModelOutput"]>>[0];
 type ModelOutput = Awaited<ReturnType<NonNullable<Tool["toModelOutput"]>>>;
+/** Marks a tool that calls other tools, as in code mode. The AI SDK runs what `bind` returns. */
+type ToolCaller = { bind?: (tools: ToolSet) => Tool };
+/** The calls that such a tool makes. A stop of one of them also ends the run. */
+type NestedCalls = { stop?: RunStopped };
 
 /** The options of `guardModel` and `haltgateMiddleware`. */
 export interface GuardModelOptions extends Pick<AdapterOptions, "session" | "wait"> {
@@ -52,6 +57,8 @@ export interface GuardToolsOptions extends AdapterOptions, GuardModelOptions {
   namespace?: string | undefined;
 }
 
+// This property of a tool is not enumerable, so a spread does not copy it.
+const CALLER = "experimental_toolCaller";
 const OTHER_OPTIONS = ["subagent", "mcpServer", "namespace"];
 // The options of each guarded `execute` function.
 const guarded = shared("vercelAi.guardedTools", () => new WeakMap<Execute, GuardToolsOptions>());
@@ -67,14 +74,20 @@ const guarded = shared("vercelAi.guardedTools", () => new WeakMap<Execute, Guard
  */
 export function guardTools<T extends ToolSet>(tools: T, options: GuardToolsOptions = {}): T {
   guardedTools.exist = true;
-  const entries = Object.entries(tools).map(([name, tool]: [string, Tool]) => {
-    if (!tool.execute) return [name, tool];
-    const earlier = guarded.get(tool.execute);
-    if (!earlier) return [name, guardTool(toolName(name, options), tool, tool.execute, options)];
-    if (earlier.session === options.session) return [name, tool];
-    throw new TypeError(`${name} is already guarded in another session; pass the original tool`);
+  return mapTools(tools, (tool, name) => {
+    const result = guardOnce(name, tool, options);
+    const caller: ToolCaller | undefined = Reflect.get(tool, CALLER);
+    if (!caller) return result;
+    if (!caller.bind) return Object.defineProperty(result, CALLER, { value: caller });
+    const bind = (nested: ToolSet) => {
+      const calls: NestedCalls = {};
+      const bound = caller.bind!(mapTools(nested, (each) => throwingStops(each, calls)));
+      return guardOnce(name, bound, options, calls);
+    };
+    // The AI SDK converts the result with the unbound tool, which may have no `execute`.
+    const unbound = { ...result, toModelOutput: (call: ToolResult) => modelOutput(result, call) };
+    return Object.defineProperty(unbound as Tool, CALLER, { value: { ...caller, bind } });
   });
-  return Object.fromEntries(entries);
 }
 
 /**
@@ -138,7 +151,33 @@ export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageMod
   };
 }
 
-function guardTool(name: string, tool: Tool, original: Execute, options: GuardToolsOptions): Tool {
+function mapTools<T extends ToolSet>(tools: T, map: (tool: Tool, name: string) => Tool): T {
+  const entries = Object.entries(tools).map(([name, tool]) => [name, map(tool, name)]);
+  return Object.fromEntries(entries);
+}
+
+function guardOnce(name: string, tool: Tool, options: GuardToolsOptions, calls: NestedCalls = {}) {
+  if (!tool.execute) return tool;
+  const earlier = guarded.get(tool.execute);
+  if (!earlier) return guardTool(toolName(name, options), tool, options, calls);
+  if (earlier.session === options.session) return tool;
+  throw new TypeError(`${name} is already guarded in another session; pass the original tool`);
+}
+
+/** Returns a copy of a tool for another tool to call, which must not mistake a stop for a result. */
+function throwingStops(tool: Tool, calls: NestedCalls): Tool {
+  if (!tool.execute || !guarded.has(tool.execute)) return tool;
+  const execute: Execute = async (input, context) => {
+    let result = await tool.execute!(input, context);
+    if (Object(result)[Symbol.asyncIterator]) for await (const part of result) result = part;
+    if (result instanceof RunStopped) throw (calls.stop = result);
+    return result;
+  };
+  return { ...tool, execute } as Tool;
+}
+
+function guardTool(name: string, tool: Tool, options: GuardToolsOptions, calls: NestedCalls): Tool {
+  const original = tool.execute!;
   const authorizer = new Authorizer(options, OTHER_OPTIONS);
   const schema = asSchema(tool.inputSchema);
   // The AI SDK identifies one call by the same input object in all of a tool's functions.
@@ -190,9 +229,11 @@ function guardTool(name: string, tool: Tool, original: Execute, options: GuardTo
     try {
       const { execution, start } = await begin(input, context);
       for await (const result of run(execution, start)) yield execution.withEditNotice(result);
+      if (calls.stop) yield calls.stop;
     } catch (error) {
-      if (!(error instanceof RunStopped)) throw error;
-      yield error;
+      const cause = calls.stop ?? error;
+      if (!(cause instanceof RunStopped)) throw cause;
+      yield cause;
     }
   }
 
@@ -212,8 +253,7 @@ function guardTool(name: string, tool: Tool, original: Execute, options: GuardTo
     execute,
     async toModelOutput(call) {
       const { input, output } = call;
-      if (output instanceof RunStopped) throw output;
-      const converted = (await tool.toModelOutput?.(call)) ?? defaultModelOutput(output);
+      const converted = await modelOutput(tool, call);
       // A text result already contains the notice.
       const notice = typeof output === "string" ? "" : editNotices.get(input);
       return notice ? withNotice(converted, notice) : converted;
@@ -244,8 +284,11 @@ async function* run(execution: Execution, start: () => unknown): AsyncGenerator<
   }
 }
 
-/** Converts a result as the AI SDK does for a tool without `toModelOutput`. */
-function defaultModelOutput(output: unknown): ModelOutput {
+/** Converts a result as the AI SDK does, but throws a result that is a stop. */
+async function modelOutput(tool: Tool, call: ToolResult): Promise<ModelOutput> {
+  const { output } = call;
+  if (output instanceof RunStopped) throw output;
+  if (tool.toModelOutput) return tool.toModelOutput(call);
   if (typeof output === "string") return { type: "text", value: output };
   return { type: "json", value: JSON.parse(JSON.stringify(output) ?? "null") };
 }

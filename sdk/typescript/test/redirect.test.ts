@@ -5,8 +5,9 @@ import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import http from "node:http";
+import http2 from "node:http2";
 import https from "node:https";
-import { type AddressInfo, connect } from "node:net";
+import { type AddressInfo, connect, type Server } from "node:net";
 import { join } from "node:path";
 import { pipeline } from "node:stream";
 import { text } from "node:stream/consumers";
@@ -32,9 +33,9 @@ const ANSWER = { choices: [], usage: { prompt_tokens: 10, completion_tokens: 1 }
 describe("a model request", () => {
   const fixture = new Fixture();
   const [received, tunnels] = [[], []] as [http.IncomingHttpHeaders[], unknown[]];
-  const servers: http.Server[] = [];
+  const servers: Server[] = [];
   let [ca, caFile, origin, proxy] = ["", "", "", ""];
-  const listen = async (server: http.Server) => {
+  const listen = async (server: Server) => {
     servers.push(server);
     await once(server.listen(0, "127.0.0.1"), "listening");
     return (server.address() as AddressInfo).port;
@@ -112,6 +113,10 @@ describe("a model request", () => {
         { dispatcher: new undici6.Agent({ connect: { ca } }) },
       ),
     "an https.Agent": () => request({ agent: new https.Agent({ ca }) }),
+    "an https.Agent whose proxy does not apply": () => {
+      const proxyEnv = { https_proxy: "http://127.0.0.1:1", no_proxy: "127.0.0.1" };
+      return request({ agent: new https.Agent({ ca, proxyEnv }) });
+    },
   })) {
     test(`keeps the CA of ${name}`, async () => assert.deepEqual(await count(send), [1, 1]));
   }
@@ -122,6 +127,10 @@ describe("a model request", () => {
       post(
         new undici.EnvHttpProxyAgent({ httpsProxy: proxy, noProxy: "", token, requestTls: { ca } }),
       ),
+    "the option proxyEnv": () => {
+      const proxyEnv = { https_proxy: proxy.replace("//", "//ada:p%40%3A%25@") };
+      return request({ agent: new https.Agent({ ca, proxyEnv }) });
+    },
     "node:http": () =>
       request({ ca, path: origin + PATH, headers: { "proxy-authorization": token } }, proxy),
   })) {
@@ -160,6 +169,39 @@ describe("a model request", () => {
       await init();
       console.log((await fetch("${origin + PATH}", ${JSON.stringify(POST)})).status);`);
     assert.equal(output, "200\n");
+  });
+
+  test("is sent with a warning by the package undici over HTTP/2", async (t) => {
+    const { mock } = t.mock.method(console, "warn", () => {});
+    const key = readFileSync(`${caFile}.key`);
+    const server = http2.createSecureServer({ cert: ca, key }, (_, reply) => reply.end("answer"));
+    const url = `https://127.0.0.1:${await listen(server)}${PATH}`;
+    const [dispatcher, headers] = [trusting(), { "x-stainless-lang": "js" }];
+    t.after(() => dispatcher.destroy());
+
+    const response = await undici.fetch(url, { ...POST, headers, dispatcher });
+
+    assert.equal(await response.text(), "answer");
+    assert.match(String(mock.calls[0]?.arguments), /NOT metered/);
+  });
+
+  test("counts against the budget of an enclosing run, even with its own agent", async () => {
+    const program = `
+      import https from "node:https";
+      import { init } from "${import.meta.resolve("../src/index.ts")}";
+      import { Agent } from "undici";
+      for (const name of ["HALTGATE_URL", "HALTGATE_API_KEY"]) delete process.env[name];
+      await init({ budgetUsd: "5" });
+      const [url, post] = ["https://api.openai.com${PATH}", ${JSON.stringify(POST)}];
+      const print = (error) => console.log(error.reason ?? error);
+      await fetch(url, { ...post, dispatcher: new Agent() }).catch(print);
+      https.request(url, { ...post, agent: new https.Agent() }).on("error", print).end(post.body);`;
+
+    const output = await fixture
+      .runProgram(program, ["--budget", "0.000001"])
+      .catch((e) => e.stdout);
+
+    assert.match(output, /^(budget_\w+\n){2}$/);
   });
 
   test("stays in the program if a mock answers it", async (t) => {

@@ -17,7 +17,7 @@ import { buffer } from "node:stream/consumers";
 
 import { withoutMocks } from "../connections.js";
 import { notMetered } from "../errors.js";
-import { proxyDispatcher } from "../models/dispatcher.js";
+import { field, proxyDispatcher } from "../models/dispatcher.js";
 import {
   type ClientSettings,
   Exchange,
@@ -123,6 +123,8 @@ function divertHttp2(): void {
       const request = session.request.bind(session);
       const origin = URL.canParse(args[0]) ? new URL(args[0]).origin : "";
       session.request = (given, options) => {
+        // `undici` gives its sessions this field. Its requests are handled in `dispatcher.ts`.
+        if (field(session, "client")) return request(given, options);
         const { ":method": method = "GET", ":path": path = "" } = Object(given);
         const selection = select(String(method), origin + path, { ...given });
         if (!selection) return request(given, options);
@@ -161,11 +163,13 @@ async function agentSettings(
   request: http.ClientRequest,
   options: http.RequestOptions,
 ) {
-  const settings = {
-    ...options,
-    ...agent.options,
-    proxy: agent.options?.proxyEnv ? undefined : "",
-  };
+  const settings = { ...options, ...agent.options, proxy: "" };
+  // Node.js derives this field from the agent's option `proxyEnv`.
+  const config = field(agent, "kProxyConfig");
+  if (config?.shouldUseProxy(options.host, options.port)) {
+    const proxyHeaders = config.auth && { "proxy-authorization": config.auth };
+    return { ...settings, proxy: config.href, proxyHeaders };
+  }
   if (!request.path.startsWith("/")) {
     const value = request.getHeader("proxy-authorization");
     const proxy = `${request.protocol}//${options.host}:${options.port}`;

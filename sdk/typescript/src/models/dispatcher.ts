@@ -152,6 +152,6 @@ function identify({ method, origin, path, headers: given }: any = {}) {
 }
 
 /** Returns a private field. Each copy of `undici` has its own symbols. */
-function field(owner: any, name: string): any {
+export function field(owner: any, name: string): any {
   return owner[Object.getOwnPropertySymbols(owner).find((key) => key.description === name)!];
 }

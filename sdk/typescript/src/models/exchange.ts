@@ -104,7 +104,7 @@ export class Exchange {
       const option = UNSUPPORTED_OPTIONS.find((name) => settings[name]);
       if (option) throw notMetered(`a request whose connection has the option ${option}`);
       const ca = settings.ca ? [settings.ca].flat().join("\n") : undefined;
-      const fields = { subagent, provider, ca, http_proxy: httpProxy(settings) };
+      const fields = { subagent, provider, ca, http_proxy: httpProxy(new URL(upstream), settings) };
       this.#step.reachedProxy ||= !isFree;
       const found = await proxyRoute(session, upstream, { ...fields, reads_response: true });
       for (const name of ["host", "proxy-authorization", EXCHANGE_HEADER]) headers.delete(name);
@@ -247,7 +247,10 @@ async function readDenial(response: Response): Promise<Denied> {
 }
 
 /** Returns the URL of the client's HTTP proxy, including its credentials. */
-function httpProxy({ proxy, proxyHeaders }: ClientSettings): string | undefined {
+function httpProxy(upstream: URL, { proxy, proxyHeaders }: ClientSettings): string | undefined {
+  // The script that `haltgate run` preloads would have diverted a direct connection to a provider.
+  const runProxyFor = Reflect.get(globalThis, Symbol.for("haltgate.runProxyFor"));
+  if (proxy === "" && upstream.protocol === "https:") return runProxyFor?.(upstream.hostname) ?? "";
   if (!proxy) return proxy;
   const url = new URL(proxy);
   if (!/^https?:/.test(proxy)) throw notMetered(`a request through a ${url.protocol}// proxy`);

@@ -6,11 +6,18 @@ import { after, test } from "node:test";
 import { type MCPTransport, createMCPClient } from "@ai-sdk/mcp";
 import type { LanguageModel, ToolSet } from "ai";
 import { APICallError, dynamicTool, generateText, stepCountIs, streamText, tool } from "ai";
+import { experimental_toolCaller } from "ai";
 import { MockLanguageModelV3 } from "ai/test";
 import { z } from "zod";
 
 import { guardedTools } from "../../src/guard.js";
-import { Denied, Haltgate, RunStopped, type SessionOptions } from "../../src/index.js";
+import {
+  Denied,
+  Haltgate,
+  RunStopped,
+  type Session,
+  type SessionOptions,
+} from "../../src/index.js";
 import { findExecutable } from "../../src/local/executable.js";
 import { shared } from "../../src/shared.js";
 import { Cluster, GUARD } from "../conformance/cluster.js";
@@ -114,6 +121,41 @@ test("a dynamic tool is guarded", async () => {
   const { session } = await open();
   const banned = dynamicTool({ inputSchema, execute: () => assert.fail("the tool ran") });
   assert.match(await callOnce(guardTools({ banned }, { session }), "banned"), /policy:banned/);
+});
+
+/** Calls a tool that calls `free` three times and ignores its errors, as a script could. */
+async function callThroughScript(name: string, session: Session, results: unknown[]) {
+  const bind = (nested: ToolSet) =>
+    tool({
+      inputSchema,
+      async execute(input, context) {
+        for (let count = 0; count < 3; count++) {
+          results.push(await nested["free"]!.execute!(input, context).catch(() => "failed"));
+        }
+        return "done";
+      },
+    });
+  const script = experimental_toolCaller(tool({ inputSchema }), { type: "local", bind });
+  const tools: ToolSet = guardTools({ [name]: script, free }, { session });
+  const { model, modelSaw } = calling(name);
+  const callers = { experimental_toolCallers: { free: [name] } } as object;
+  await generateText({ model, tools, prompt, stopWhen: stepCountIs(2), ...callers });
+  return modelSaw.join();
+}
+
+test("a tool that calls other tools is guarded, and so are its calls", async () => {
+  const [{ session, recorder }, results] = [await open(), []];
+  assert.match(await callThroughScript("banned", session, results), /policy:banned/);
+  assert.match(await callThroughScript("script", session, results), /done/);
+  assert.deepEqual(results, Array(3).fill("paid 5"));
+  const names = recorder.requests.map((request) => request["tool"]);
+  assert.deepEqual(names, ["banned", "script", "free", "free", "free"]);
+});
+
+test("a stop of a nested call ends the run, even if the calling tool ignores it", async () => {
+  const [{ session }, results] = [await open({ limits: { max_total_calls: 2 } }), []];
+  await assert.rejects(callThroughScript("script", session, results), RunStopped);
+  assert.deepEqual(results, ["paid 5", "failed", "failed"]);
 });
 
 test("a streaming tool keeps its preliminary results, and is reported once", async () => {
