@@ -15,7 +15,6 @@ from contextlib import contextmanager, suppress
 from http.client import HTTPSConnection
 from itertools import count
 from pathlib import Path
-from statistics import quantiles
 from typing import Any, NamedTuple
 
 import grpc
@@ -127,12 +126,15 @@ class Collector:
         self.spans: list[tuple[int, str, str]] = []
         self.healthy = threading.Event()
         self.healthy.set()
+        self.stalled_exports: list[grpc.ServicerContext] = []
         self.server = grpc.server(ThreadPoolExecutor(4))
         add_TraceServiceServicer_to_server(self, self.server)
         self.settings = f'[traces]\nendpoint = "http://127.0.0.1:{self.server.add_insecure_port("127.0.0.1:0")}"\nratio = 1.0'
         self.server.start()
 
-    def Export(self, request: Any, _: object) -> Any:
+    def Export(self, request: Any, context: grpc.ServicerContext) -> Any:
+        if not self.healthy.is_set():
+            self.stalled_exports.append(context)
         self.healthy.wait()
         for resource_spans in request.resource_spans:
             (node,) = (
@@ -197,30 +199,28 @@ def test_sdk_call_is_one_trace_across_two_nodes(
         )
 
 
-def test_verdicts_do_not_wait_for_the_collector(collector: Collector) -> None:
-    def measure(label: str, **headers: str) -> tuple[float, int]:
-        """Returns the p99 latency in milliseconds, and the node's memory growth in MiB."""
+def test_verdicts_do_not_wait_for_the_collector(
+    collector: Collector, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def memory_growth(**headers: str) -> int:
+        """Checks that 2,000 calls are allowed, and returns the node's memory growth in MiB."""
         status = Path(f"/proc/{cluster.nodes[0].pid}/status")
         before = status.read_text()
         with background_load(cluster, **headers) as calls:
-            until(lambda: len(calls) > 20 * RATE, 120)
+            until(lambda: len(calls) > 2_000, 120)
+        assert {call.verdict for call in calls} == {"ALLOW"}
         first_mib, last_mib = (
             int(kib) >> 10 for kib in re.findall(r"VmRSS:\s+(\d+)", before + status.read_text())
         )
-        percentiles = quantiles([call.latency * 1_000 for call in calls], n=100)
-        print(
-            f"{label}: p50 {percentiles[49]:.1f} ms, p99 {percentiles[98]:.1f} ms, {first_mib} to {last_mib} MiB"
-        )
-        assert {call.verdict for call in calls} == {"ALLOW"}
-        return percentiles[98], last_mib - first_mib
+        return last_mib - first_mib
 
-    with Cluster() as cluster:
-        untraced, _ = measure("tracing off")
+    # With a timeout of an hour, a call that waited for a stalled export would not finish.
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "3600000")
     with Cluster(collector.settings) as cluster:
-        baseline_p99, baseline_growth = measure("healthy collector")
-        results = [
-            measure("invalid trace headers", traceparent="00-x", baggage="k=" + "v" * 12_000)
-        ]
+        # Some memory growth is expected, because the node stores each call.
+        allowed_growth = memory_growth() + 16
+
+        assert memory_growth(traceparent="00-x", baggage="k=" + "v" * 12_000) < allowed_growth
         connection = HTTPSConnection(
             cluster.https[0], context=ssl.create_default_context(cafile=cluster.ca)
         )
@@ -228,13 +228,11 @@ def test_verdicts_do_not_wait_for_the_collector(collector: Collector) -> None:
         with suppress(OSError):
             connection.request("POST", "/v1/calls", headers={"baggage": "k=" + "v" * 65_536})
             assert connection.getresponse().status == 431
+
         collector.healthy.clear()
-        results.append(measure("stalled collector"))
+        assert memory_growth() < allowed_growth
+        # The first stalled export has neither finished nor timed out.
+        assert collector.stalled_exports[0].is_active()
+
         collector.server.stop(0)
-        results.append(measure("stopped collector"))
-    # A call that waited for the collector would take seconds. Some memory growth is expected,
-    # because the node stores each call.
-    assert baseline_p99 < untraced + 250
-    assert all(
-        p99 < baseline_p99 + 250 and growth < baseline_growth + 16 for p99, growth in results
-    )
+        assert memory_growth() < allowed_growth
