@@ -122,8 +122,10 @@ def test_hold_is_renewed_while_a_stream_is_open(deployment: Deployment) -> None:
     deployment.server.script = Reply("One two.", gate=gate)
     response = deployment.proxies[0].open(cluster.api_key, *model_request("chat", stream=True))
     # The hold of a request whose proxy was killed expires, although it was taken later.
-    deployment.proxies[1].open(cluster.api_key, *model_request("chat", stream=True), "other")
-    deployment.proxies[1].process.kill()
+    # Its stream must stay open until the kill, or the proxy would settle it as canceled.
+    with deployment.proxies[1].open(cluster.api_key, *model_request("chat", stream=True), "other"):
+        deployment.proxies[1].process.kill()
+        deployment.proxies[1].process.wait()
     until(lambda: cluster.balance()[0])
     expired, held = cluster.balance()
     # An expired hold is charged its estimate, which is also what the open one holds.
