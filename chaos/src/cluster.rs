@@ -605,8 +605,10 @@ pub fn next_binary() -> PathBuf {
 
 fn built_binary(name: &str, build_command: &str) -> PathBuf {
     let current_exe = std::env::current_exe().expect("the path of this executable should be known");
-    // Test binaries are in `deps`, one directory below the programs.
-    let dir = current_exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
+    // The programs are in the profile's directory, and the test binaries are somewhere below it.
+    let dir = current_exe
+        .ancestors()
+        .find(|dir| dir.ends_with("debug") || dir.ends_with("release"));
     let path = dir
         .expect("the executable should be in a target directory")
         .join(name);
