@@ -38,7 +38,7 @@ fn main() -> ExitCode {
         return run(&arguments);
     }
     // A coding agent runs the tool if its hook fails with any status other than `BLOCK_STATUS`. That
-    // includes a panic, which is how Tokio reports that it cannot start a thread.
+    // includes a panic.
     let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print_panic(panic);

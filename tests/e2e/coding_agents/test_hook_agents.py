@@ -318,7 +318,7 @@ def test_failure_to_start_the_runtime_blocks_the_tool() -> None:
     result = subprocess.run(
         command, env=environment, input=b"", capture_output=True, timeout=TIMEOUT, check=False
     )
-    assert b"worker thread" in result.stderr
+    assert b"cannot start the async runtime" in result.stderr
     assert result.returncode == 2
 
 
