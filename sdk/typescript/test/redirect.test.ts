@@ -204,6 +204,27 @@ describe("a model request", () => {
     assert.match(output, /^(budget_\w+\n){2}$/);
   });
 
+  test("explains how an agent with its own CA can trust an enclosing run", async () => {
+    const program = `
+      import { readFileSync } from "node:fs";
+      import { init } from "${import.meta.resolve("../src/index.ts")}";
+      import { Agent } from "undici";
+      for (const name of ["HALTGATE_URL", "HALTGATE_API_KEY"]) delete process.env[name];
+      await init({ budgetUsd: "5" });
+      const [url, post] = ["https://api.openai.com${PATH}", ${JSON.stringify(POST)}];
+      const print = (error) => console.log(error.reason ?? error.cause.message);
+      const [own, run] = ["${caFile}", process.env.NODE_EXTRA_CA_CERTS].map((f) => readFileSync(f));
+      for (const ca of [own, [own, run]]) {
+        await fetch(url, { ...post, dispatcher: new Agent({ connect: { ca } }) }).catch(print);
+      }`;
+
+    const output = await fixture
+      .runProgram(program, ["--budget", "0.000001"])
+      .catch((e) => e.stdout);
+
+    assert.match(output, /add that file's certificates to it.*\nbudget_\w+\n$/);
+  });
+
   test("stays in the program if a mock answers it", async (t) => {
     const { mock } = t.mock.method(console, "warn", () => {});
     const [agent, original] = [new MockAgent(), fetch];

@@ -34,8 +34,8 @@ const UNSUPPORTED_OPTIONS = [
 ];
 const CONNECT_ERROR = /ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UNREACH|CONNECT_TIMEOUT|CERT|UNABLE_TO/;
 const TLS_HINT =
-  "; Haltgate's proxy always verifies the provider, so set the client's option ca or " +
-  "NODE_EXTRA_CA_CERTS, or use session.modelCall";
+  "; Haltgate's proxy always verifies the provider, so add the provider's CA to the file in " +
+  "NODE_EXTRA_CA_CERTS. If the client has the option ca, add that file's certificates to it";
 
 /** How a client would have connected: the options of `tls.connect`, and its HTTP proxy. */
 export interface ClientSettings extends Record<string, unknown> {
