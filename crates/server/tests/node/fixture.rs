@@ -322,7 +322,11 @@ impl TestNode {
                 .chain_head
                 .is_some_and(|head| head.sequence == status.sealed_to)
             {
-                return Ok(status.last_log_index);
+                // `status.last_log_index` can lag behind the state, but the index of its hash cannot.
+                let with_hash = admin::ClusterStatusRequest {
+                    with_state_hash: true,
+                };
+                return Ok(cluster.status(with_hash).await?.into_inner().state_hash_index);
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
