@@ -25,22 +25,18 @@ use crate::fsync::Strace;
 /// The number of concurrent callers. Most of them wait at the entrances.
 const CALLERS: usize = 3_000;
 
-/// The nice value of the callers. In production, they would run on other machines.
+/// The total time that requests must have waited at a node's entrance before its queue counts as full.
+const FULL_QUEUE_WAIT_SECONDS: f64 = 500.0;
+
+/// The nice value of the nodes. In production, the callers would run on other machines. If they had
+/// to compete with the nodes, their calls would wait for a CPU instead of at the entrances.
 const NICE: i32 = 10;
 
 #[test]
 fn kill_engage_responds_within_a_second_while_queues_are_full() {
-    let lower_priority = || {
-        rustix::process::setpriority_process(None, NICE)
-            .map(drop)
-            .expect("the thread's priority should be lowered")
-    };
-    let callers = tokio::runtime::Builder::new_multi_thread()
-        .on_thread_start(lower_priority)
-        .enable_all()
-        .build();
-    let callers = callers.expect("the Tokio runtime should start");
-    // This thread starts the nodes, so they keep the normal priority.
+    // The runtime's threads keep the normal priority, and the nodes inherit this thread's.
+    let callers = tokio::runtime::Runtime::new().expect("the Tokio runtime should start");
+    rustix::process::setpriority_process(None, NICE).expect("the thread's priority should be lowered");
     let cluster = Arc::new(Cluster::launch(3, ""));
     cluster.set_budget("org/acme", "1000.00");
     cluster.set_budget("org/globex", "1000.00");
@@ -292,7 +288,9 @@ async fn overload_and_engage_halts(cluster: &Cluster, is_full: &AtomicBool) -> D
         }));
     }
     cluster.wait_for("the queues to fill up", || {
-        (answered.load(Ordering::Relaxed) > 3_000).then_some(())
+        let waited = |node| cluster.metric(node, "haltgate_queue_wait_seconds_sum");
+        let is_full = |node| waited(node) > Some(FULL_QUEUE_WAIT_SECONDS);
+        (0..3).all(is_full).then_some(())
     });
 
     is_full.store(true, Ordering::Relaxed);
