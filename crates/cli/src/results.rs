@@ -14,7 +14,7 @@ const TIMESTAMP_SUFFIX: &str = "_ns";
 /// The text of a cell that has no value.
 const EMPTY: &str = "-";
 /// The width of a table in characters, which fits a wide terminal.
-const TABLE_WIDTH: usize = 120;
+pub const TABLE_WIDTH: usize = 120;
 
 impl Output {
     /// Prints the result of a command: `value` as JSON, or `message` as text.

@@ -19,6 +19,7 @@ use serde_json::json;
 pub use self::search::warn_if_index_is_behind;
 use crate::args::{Audit, Output, TailAudit};
 use crate::lookup::{self, Among};
+use crate::results::TABLE_WIDTH;
 
 mod checkpoint;
 mod explain;
@@ -176,26 +177,29 @@ fn entry_line(entry: &Entry) -> Line {
     Line::Entry(Box::new(EntryLine::from(entry)))
 }
 
-const HEADER: [&str; 7] = ["VERDICT", "SEQUENCE", "TIME", "KIND", "ACTOR", "REASON", "DETAIL"];
+const HEADER: [&str; 6] = ["VERDICT", "SEQUENCE", "TIME", "KIND", "ACTOR", "REASON"];
 
 /// Formats a line of `tail`. The columns have fixed widths, because later rows are not known yet.
-fn columns([verdict, sequence, time, kind, actor, reason, detail]: [&str; 7]) -> String {
-    let line = format!("{verdict:7}  {sequence:>8}  {time:20}  {kind:21}  {actor:24}  {reason:20}  {detail}");
+fn columns([verdict, sequence, time, kind, actor, reason]: [&str; 6]) -> String {
+    let line = format!("{verdict:7}  {sequence:>8}  {time:20}  {kind:21}  {actor:24}  {reason}");
     line.trim_end().to_owned()
 }
 
+/// Formats an entry. As in other tables, the cells that do not fit follow on indented lines.
 fn row(entry: &Entry) -> String {
     let [actor, reason, detail] =
         [actor(entry), entry.reason.clone(), detail(entry)].map(|text| output::one_line(&text));
-    columns([
-        entry.verdict.map_or("-", haltgate_decision::Verdict::as_str),
-        &entry.sequence.to_string(),
-        &output::utc(entry.timestamp.nanos()),
-        entry.kind.as_str(),
-        &actor,
-        or_dash(&reason),
-        or_dash(&detail),
-    ])
+    let verdict = entry.verdict.map_or("-", haltgate_decision::Verdict::as_str);
+    let (sequence, time) = (entry.sequence.to_string(), output::utc(entry.timestamp.nanos()));
+    let line = |reason| columns([verdict, &sequence, &time, entry.kind.as_str(), &actor, reason]);
+    let mut row = line(or_dash(&reason));
+    if row.chars().count() > TABLE_WIDTH {
+        row = format!("{}\n    reason: {}", line(""), or_dash(&reason));
+    }
+    match detail.is_empty() {
+        true => row,
+        false => format!("{row}\n    detail: {detail}"),
+    }
 }
 
 /// Returns the user or node that acted, or else the agent.
@@ -232,7 +236,22 @@ mod tests {
     use haltgate_decision::Timestamp;
     use haltgate_terminal::testing::{HOSTILE, assert_sanitized};
 
-    use super::row;
+    use super::{TABLE_WIDTH, row};
+
+    #[test]
+    fn cells_that_do_not_fit_follow_their_row() {
+        let entry = Entry {
+            organization_id: "acme".to_owned(),
+            agent_id: "customer-support".to_owned(),
+            reason: "run_halted:org/acme/agent/customer-support".to_owned(),
+            tool_name: "search".to_owned(),
+            ..Entry::blank(Kind::Verdict, Timestamp::from_nanos(1))
+        };
+        let row = row(&entry);
+        assert!(row.lines().all(|line| line.len() <= TABLE_WIDTH), "{row}");
+        let cells = "\n    reason: run_halted:org/acme/agent/customer-support\n    detail: search";
+        assert!(row.ends_with(cells), "{row}");
+    }
 
     #[test]
     fn row_escapes_hostile_names() {
@@ -245,13 +264,14 @@ mod tests {
             },
             ..Entry::blank(Kind::Verdict, Timestamp::from_nanos(1))
         };
-        assert_sanitized(&row(&entry));
+        let sanitized = |entry| assert_sanitized(&row(entry).replacen("\n    ", "", 2));
+        sanitized(&entry);
         let agent = Entry {
             operator_id: String::new(),
             agent_id: HOSTILE.to_owned(),
             organization_id: HOSTILE.to_owned(),
-            ..entry
+            ..entry.clone()
         };
-        assert_sanitized(&row(&agent));
+        sanitized(&agent);
     }
 }
