@@ -115,6 +115,25 @@ fn table_lines(rows: &[Value], columns: &str) -> Vec<String> {
     lines
 }
 
+/// Breaks each line of `text` between words, so that it has at most `width` characters unless one
+/// word is longer. The added lines start with `indent`.
+pub fn wrap(text: &str, width: usize, indent: &str) -> String {
+    let mut lines = Vec::new();
+    for paragraph in text.lines() {
+        let mut line = String::new();
+        for word in paragraph.split(' ') {
+            let is_too_long = line.chars().count() + word.chars().count() > width;
+            if is_too_long && !word.is_empty() && !line.trim().is_empty() {
+                lines.push(line.trim_end().to_owned());
+                indent.clone_into(&mut line);
+            }
+            line += &format!("{word} ");
+        }
+        lines.push(line.trim_end().to_owned());
+    }
+    lines.join("\n")
+}
+
 fn label(name: &str) -> String {
     name.replace('_', " ")
 }

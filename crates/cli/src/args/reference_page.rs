@@ -5,6 +5,7 @@ use clap::{Arg, Command};
 use super::CONNECTION_HEADING;
 use super::help_page::tests::{examples, walk};
 use super::help_page::{EXIT_STATUSES, GROUPS, command};
+use crate::results::wrap;
 
 const PAGE: &str = "../../docs/reference/cli.md";
 
@@ -109,7 +110,7 @@ fn section(path: &str, command: &Command) -> String {
         .collect();
     let mut section = format!(
         "\n{level} `{path}`\n\n{}\n\n```text\n{}\n```\n",
-        wrap(&sentence(&description)),
+        wrap(&sentence(&description), 100, ""),
         usage.join("\n")
     );
     section += &argument_table(command.get_arguments().filter(|argument| {
@@ -167,20 +168,4 @@ fn describe(argument: &Arg) -> String {
 /// Restores the final period that clap removes from a one-paragraph doc comment.
 fn sentence(text: &str) -> String {
     format!("{}.", text.trim_end_matches('.'))
-}
-
-/// Wraps each line at 100 columns.
-fn wrap(text: &str) -> String {
-    let mut lines = Vec::new();
-    for paragraph in text.lines() {
-        let mut line = String::new();
-        for word in paragraph.split(' ') {
-            if line.len() + word.len() > 100 {
-                lines.push(std::mem::take(&mut line).trim_end().to_owned());
-            }
-            line += &format!("{word} ");
-        }
-        lines.push(line.trim_end().to_owned());
-    }
-    lines.join("\n")
 }

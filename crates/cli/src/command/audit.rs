@@ -19,7 +19,7 @@ use serde_json::json;
 pub use self::search::warn_if_index_is_behind;
 use crate::args::{Audit, Output, TailAudit};
 use crate::lookup::{self, Among};
-use crate::results::TABLE_WIDTH;
+use crate::results::{TABLE_WIDTH, wrap};
 
 mod checkpoint;
 mod explain;
@@ -185,21 +185,19 @@ fn columns([verdict, sequence, time, kind, actor, reason]: [&str; 6]) -> String 
     line.trim_end().to_owned()
 }
 
-/// Formats an entry. As in other tables, the cells that do not fit follow on indented lines.
+/// Formats an entry. Its detail, and whatever does not fit into its row, follow on indented lines.
 fn row(entry: &Entry) -> String {
     let [actor, reason, detail] =
         [actor(entry), entry.reason.clone(), detail(entry)].map(|text| output::one_line(&text));
-    let verdict = entry.verdict.map_or("-", haltgate_decision::Verdict::as_str);
-    let (sequence, time) = (entry.sequence.to_string(), output::utc(entry.timestamp.nanos()));
-    let line = |reason| columns([verdict, &sequence, &time, entry.kind.as_str(), &actor, reason]);
-    let mut row = line(or_dash(&reason));
-    if row.chars().count() > TABLE_WIDTH {
-        row = format!("{}\n    reason: {}", line(""), or_dash(&reason));
-    }
-    match detail.is_empty() {
-        true => row,
-        false => format!("{row}\n    detail: {detail}"),
-    }
+    let cells = columns([
+        entry.verdict.map_or("-", haltgate_decision::Verdict::as_str),
+        &entry.sequence.to_string(),
+        &output::utc(entry.timestamp.nanos()),
+        entry.kind.as_str(),
+        &actor,
+        or_dash(&reason),
+    ]);
+    wrap(format!("{cells}\n    {detail}").trim_end(), TABLE_WIDTH, "    ")
 }
 
 /// Returns the user or node that acted, or else the agent.
@@ -213,7 +211,7 @@ fn actor(entry: &Entry) -> String {
     }
 }
 
-/// Returns the call, tool, approval, session and detail of an entry, omitting those that are empty.
+/// Returns the call, tool, attribution, approval, session and detail of an entry, if it has them.
 fn detail(entry: &Entry) -> String {
     let call = match entry.call_number {
         0 => String::new(),
@@ -221,9 +219,10 @@ fn detail(entry: &Entry) -> String {
     };
     let (tool, approval, session) = (&entry.tool_name, &entry.approval_id, &entry.session_id);
     let detail = format!("{:#}", entry.detail);
-    let mut parts = vec![call.as_str(), tool, approval, session, &detail];
-    parts.retain(|part| !part.is_empty());
-    parts.join(" ")
+    let attribution = entry.attribution.as_deref().unwrap_or_default();
+    let text = [call.as_str(), tool, attribution, approval, session, &detail].join(" ");
+    // Repeated spaces would let a tool's name imitate a row on a narrow terminal.
+    Vec::from_iter(text.split(' ').filter(|word| !word.is_empty())).join(" ")
 }
 
 fn or_dash(text: &str) -> &str {
@@ -239,18 +238,22 @@ mod tests {
     use super::{TABLE_WIDTH, row};
 
     #[test]
-    fn cells_that_do_not_fit_follow_their_row() {
+    fn long_row_fits_the_table_and_loses_nothing() {
         let entry = Entry {
-            organization_id: "acme".to_owned(),
-            agent_id: "customer-support".to_owned(),
+            operator_id: "a".repeat(60),
             reason: "run_halted:org/acme/agent/customer-support".to_owned(),
-            tool_name: "search".to_owned(),
+            attribution: Some("team=data,user=mia".to_owned()),
+            tool_name: "search   the web ".repeat(20),
             ..Entry::blank(Kind::Verdict, Timestamp::from_nanos(1))
         };
         let row = row(&entry);
         assert!(row.lines().all(|line| line.len() <= TABLE_WIDTH), "{row}");
-        let cells = "\n    reason: run_halted:org/acme/agent/customer-support\n    detail: search";
-        assert!(row.ends_with(cells), "{row}");
+        assert!(row.lines().skip(1).all(|line| line.starts_with("    ")), "{row}");
+        for cell in [&entry.operator_id, &entry.reason, "team=data,user=mia"] {
+            assert!(row.contains(cell), "{row}");
+        }
+        assert_eq!(row.matches("search").count(), 20);
+        assert!(!row.contains("search  "), "{row}");
     }
 
     #[test]
@@ -264,14 +267,13 @@ mod tests {
             },
             ..Entry::blank(Kind::Verdict, Timestamp::from_nanos(1))
         };
-        let sanitized = |entry| assert_sanitized(&row(entry).replacen("\n    ", "", 2));
-        sanitized(&entry);
+        row(&entry).split("\n    ").for_each(assert_sanitized);
         let agent = Entry {
             operator_id: String::new(),
             agent_id: HOSTILE.to_owned(),
             organization_id: HOSTILE.to_owned(),
-            ..entry.clone()
+            ..entry
         };
-        sanitized(&agent);
+        row(&agent).split("\n    ").for_each(assert_sanitized);
     }
 }
