@@ -25,8 +25,8 @@ use crate::fsync::Strace;
 /// The number of concurrent callers. Most of them wait at the entrances.
 const CALLERS: usize = 3_000;
 
-/// The total time that requests must have waited at a node's entrance before its queue counts as full.
-const FULL_QUEUE_WAIT_SECONDS: f64 = 500.0;
+/// A node's queue counts as full once this many requests have waited in it on average.
+const FULL_QUEUE_REQUESTS: f64 = 100.0;
 
 /// The nice value of the nodes. In production, the callers would run on other machines. If they had
 /// to compete with the nodes, their calls would wait for a CPU instead of at the entrances.
@@ -34,7 +34,8 @@ const NICE: i32 = 10;
 
 #[test]
 fn kill_engage_responds_within_a_second_while_queues_are_full() {
-    // The runtime's threads keep the normal priority, and the nodes inherit this thread's.
+    // The runtime is created first, so its threads keep the normal priority. The nodes inherit the
+    // lower one.
     let callers = tokio::runtime::Runtime::new().expect("the Tokio runtime should start");
     rustix::process::setpriority_process(None, NICE).expect("the thread's priority should be lowered");
     let cluster = Arc::new(Cluster::launch(3, ""));
@@ -287,10 +288,12 @@ async fn overload_and_engage_halts(cluster: &Cluster, is_full: &AtomicBool) -> D
             }
         }));
     }
+    let started = Instant::now();
     cluster.wait_for("the queues to fill up", || {
+        // Each waiting request adds one second to this sum per second.
         let waited = |node| cluster.metric(node, "haltgate_queue_wait_seconds_sum");
-        let is_full = |node| waited(node) > Some(FULL_QUEUE_WAIT_SECONDS);
-        (0..3).all(is_full).then_some(())
+        let needed = FULL_QUEUE_REQUESTS * started.elapsed().as_secs_f64().max(1.0);
+        (0..3).all(|node| waited(node) > Some(needed)).then_some(())
     });
 
     is_full.store(true, Ordering::Relaxed);
