@@ -376,7 +376,7 @@ mod tests {
 
     impl Authority {
         fn new() -> Self {
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let mut params = CertificateParams::default();
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
             let cert = params.self_signed(&key).unwrap().der().clone();
@@ -390,7 +390,7 @@ mod tests {
                 .map(|uri| SanType::URI(Ia5String::try_from(*uri).unwrap()));
             params.subject_alt_names.extend(uris);
             params.extended_key_usages = uses.to_vec();
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             params.signed_by(&key, &self.0).unwrap().der().clone()
         }
     }

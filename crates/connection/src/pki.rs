@@ -89,7 +89,7 @@ impl CertificateAuthority {
     /// Issues a certificate and writes it to `NAME.crt` and `NAME.key`. Only node certificates are
     /// valid for server authentication.
     pub fn issue(&self, spec: &CertificateSpec<'_>, name: &Path) -> Result<CertificateFiles, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let cert = sign(&self.issuer, spec, &key)?;
         let files = CertificateFiles::named(name);
         if spec.replace {
@@ -147,7 +147,7 @@ impl Diagnostic for PkiError {
 
 /// Generates a CA in memory. Returns its certificate in PEM format, and its name and key.
 pub fn generate_authority() -> Result<(String, Issuer<'static, KeyPair>), PkiError> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::default();
     // Two CAs are trusted at once during a rotation, so each needs a distinct subject name.
     let fingerprint = haltgate_decision::Digest::sha256(key.public_key_raw()).to_string();
@@ -281,6 +281,20 @@ mod tests {
                 (true, is_server),
                 "{identity}"
             );
+        }
+    }
+
+    /// Signatures with other curves make each handshake much slower.
+    #[test]
+    fn authority_and_nodes_have_p256_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = CertificateAuthority::create(dir.path()).unwrap();
+        let files = authority
+            .issue(&spec("node/1"), &dir.path().join("node"))
+            .unwrap();
+        let node_key = rcgen::KeyPair::from_pem(&std::fs::read_to_string(files.key).unwrap()).unwrap();
+        for key in [authority.issuer.key(), &node_key] {
+            assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
         }
     }
 

@@ -129,9 +129,10 @@ fn issue_all(
     let lifetime = time::Duration::try_from(options.ttl).map_err(|_| KubernetesError::TtlTooLong)?;
     let issue = |name: &str, identity: &str, hosts: &[String]| {
         let key_name = format!("{name}.key");
-        let key = current
-            .get(&key_name)
-            .map_or_else(KeyPair::generate, |pem| KeyPair::from_pem(pem));
+        let key = current.get(&key_name).map_or_else(
+            || KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256),
+            |pem| KeyPair::from_pem(pem),
+        );
         let key = key.map_err(|cause| KubernetesError::Key {
             name: key_name.clone(),
             cause,

@@ -192,7 +192,9 @@ mod tests {
             let mut params = rcgen::CertificateParams::default();
             let names = rcgen::CustomExtension::from_oid_content(&[2, 5, 29, 17], tagged(0x30, &names));
             params.custom_extensions.push(names);
-            let cert = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+            let cert = params
+                .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+                .unwrap();
             from_certificate("haltgate", cert.der()).map(|identity| identity.to_string())
         };
         assert_eq!(identity(&[valid_uri]), Ok("org/acme/agent/bot-1".to_owned()));

@@ -592,7 +592,7 @@ mod tests {
 
     impl TestCa {
         fn new() -> Self {
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let mut params = CertificateParams::default();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             Self(params.self_signed(&key).unwrap(), Issuer::new(params, key))
@@ -602,7 +602,7 @@ mod tests {
             let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
             let uri = Ia5String::try_from(format!("spiffe://haltgate/{path}")).unwrap();
             params.subject_alt_names.push(SanType::URI(uri));
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             (params.signed_by(&key, &self.1).unwrap(), key)
         }
     }
@@ -655,7 +655,7 @@ mod tests {
         let issued = |usages: &[ExtendedKeyUsagePurpose]| {
             let mut params = CertificateParams::default();
             params.extended_key_usages = usages.to_vec();
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             params.self_signed(&key).unwrap().der().clone()
         };
         let (client, server) = (

@@ -25,7 +25,7 @@ pub struct Authority {
 impl Authority {
     /// Creates a CA that is valid only for the domains of the providers that are intercepted.
     pub fn generate() -> Result<Self, rcgen::Error> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         // A command under nested runs trusts several of these CAs, so each needs its own name.
         let fingerprint = Digest::sha256(key.public_key_raw()).to_string();
         let mut params = params(&format!("Haltgate run CA {fingerprint:.8}"));
@@ -57,7 +57,7 @@ impl Authority {
         &self,
         host: &str,
     ) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), rcgen::Error> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = params("Haltgate run");
         params.subject_alt_names = vec![rcgen::SanType::DnsName(host.try_into()?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

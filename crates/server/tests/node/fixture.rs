@@ -48,7 +48,7 @@ pub struct Authority {
 
 impl Authority {
     pub fn new() -> Result<Self, BoxError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         // Each CA needs a unique name, because revocation lists are matched to CAs by name.
@@ -102,7 +102,7 @@ impl Authority {
         params.extended_key_usages = usages.to_vec();
         let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
         params.serial_number = Some(serial.into());
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let cert = params.signed_by(&key, &self.issuer)?.pem();
         Ok(CertifiedKey {
             cert,
