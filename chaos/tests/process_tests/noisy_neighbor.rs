@@ -65,6 +65,7 @@ attack_tests! {
     silent_connections
     client_hellos
     abandoned_handshakes
+    abandoned_https_handshakes
     requests_without_body
     unread_streams
     many_watch_streams

@@ -119,9 +119,18 @@ pub async fn client_hellos(cluster: Arc<Cluster>, node: usize) {
 /// Sends a ClientHello and disconnects as soon as the node responds. All connections go to one
 /// node, and their number is just below its handshake limit.
 pub async fn abandoned_handshakes(cluster: Arc<Cluster>, _node: usize) {
-    let (address, hello) = (cluster.endpoint(0), client_hello());
+    abandon_handshakes(&cluster.endpoint(0)).await;
+}
+
+/// Does the same on the HTTPS port, whose handshakes run on the threads of the agents' requests.
+pub async fn abandoned_https_handshakes(cluster: Arc<Cluster>, _node: usize) {
+    abandon_handshakes(&cluster.https(0)).await;
+}
+
+async fn abandon_handshakes(address: &str) {
+    let hello = client_hello();
     repeat_forever(200 / 3, |_| async {
-        let mut stream = tokio::net::TcpStream::connect(&address).await?;
+        let mut stream = tokio::net::TcpStream::connect(address).await?;
         stream.write_all(&hello).await?;
         stream.read_u8().await
     })

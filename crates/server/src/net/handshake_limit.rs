@@ -15,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use haltgate_limits::{Permit, QuotaKey, QuotaPool};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -26,6 +27,9 @@ const HANDSHAKES_MAX: usize = 512;
 /// The maximum number of further handshakes on borrowed file descriptors. With a longer queue,
 /// clients would time out before their turn.
 const BORROWED_MAX: usize = 4_096;
+/// The maximum number of handshakes on one port that sign or wait for a thread to do so. Raft and
+/// open connections use the same threads, so their tasks wait for at most this many signatures.
+const SIGNING_MAX: usize = 16;
 /// The time that a client has to send its ClientHello before it can be evicted. Real clients send
 /// it immediately after connecting.
 const CLIENT_HELLO_GRACE: Duration = Duration::from_millis(10);
@@ -40,6 +44,8 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(2);
 /// The handshakes in progress on one port.
 pub struct Handshakes {
     pool: Arc<QuotaPool>,
+    /// Enforces [`SIGNING_MAX`].
+    signing: Arc<Semaphore>,
     /// The table that lends file descriptors, and the pool that limits how many are borrowed.
     lender: Option<(Arc<ConnectionTable>, Arc<QuotaPool>)>,
     /// Finished handshakes are removed when `pending` reaches this length.
@@ -62,10 +68,20 @@ struct PendingHandshake {
 /// The right to perform one handshake. Dropping it releases the quota.
 pub struct HandshakePermit {
     _permit: (Permit, Option<OpenFile>),
+    signing: Arc<Semaphore>,
     responded: Arc<OnceLock<Instant>>,
 }
 
 impl HandshakePermit {
+    /// Waits for this handshake's turn to sign. Drop the result after signing.
+    pub async fn turn_to_sign(&self) -> Option<SemaphorePermit<'_>> {
+        let turn = self.signing.acquire().await.ok();
+        // Without this, each ready handshake would return its permit before the next one ran, and
+        // none would ever wait.
+        tokio::task::yield_now().await;
+        turn
+    }
+
     /// Records that this node has processed the ClientHello, and now waits for the client.
     pub fn record_response(&self) {
         self.responded.get_or_init(Instant::now);
@@ -76,6 +92,7 @@ impl Handshakes {
     pub fn new(connections: usize, pools: &Pools) -> Self {
         Self {
             pool: pools.create("handshakes", connections.min(HANDSHAKES_MAX)),
+            signing: Arc::new(Semaphore::new(SIGNING_MAX)),
             lender: None,
             sweep_threshold: HANDSHAKES_MAX,
             pending: VecDeque::new(),
@@ -111,6 +128,7 @@ impl Handshakes {
             let (responded, is_borrowed) = (Arc::default(), permit.1.is_some());
             let task = tokio::spawn(handshake(HandshakePermit {
                 _permit: permit,
+                signing: Arc::clone(&self.signing),
                 responded: Arc::clone(&responded),
             }));
             self.pending.push_back(PendingHandshake {
@@ -179,11 +197,13 @@ impl Handshakes {
 
 #[cfg(test)]
 mod tests {
-    use std::future::pending;
+    use std::future::{pending, poll_fn};
+    use std::task::Poll;
 
+    use tokio::sync::mpsc;
     use tokio::sync::oneshot::{self, error::TryRecvError};
 
-    use super::{ConnectionTable, Duration, HANDSHAKES_MAX, Handshakes, Pools};
+    use super::{ConnectionTable, Duration, HANDSHAKES_MAX, Handshakes, Pools, SIGNING_MAX};
 
     /// Starts a handshake that never completes. The returned closure reports whether it is still
     /// running.
@@ -250,5 +270,33 @@ mod tests {
             assert_eq!(admitted, expected);
             assert!(is_admitted(&mut handshakes, "192.0.2.2", true).await);
         }
+    }
+
+    #[tokio::test]
+    async fn other_task_waits_for_few_signatures() {
+        let mut handshakes = Handshakes::new(4_096, &Pools::default());
+        let (sender, mut signatures) = mpsc::unbounded_channel();
+        for _ in 0..200 {
+            let sender = sender.clone();
+            let sign = |permit: super::HandshakePermit| async move {
+                let _turn = permit.turn_to_sign().await;
+                sender.send(()).unwrap();
+            };
+            handshakes.start([192, 0, 2, 1].into(), sign).await;
+        }
+        let mut total = 0;
+        // This task goes to the end of the run queue again and again.
+        let other_task = poll_fn(move |context| {
+            let signed = std::iter::from_fn(|| signatures.try_recv().ok()).count();
+            assert!(signed <= SIGNING_MAX, "{signed}");
+            total += signed;
+            context.waker().wake_by_ref();
+            if total < 200 {
+                Poll::Pending
+            } else {
+                Poll::Ready(())
+            }
+        });
+        tokio::spawn(other_task).await.unwrap();
     }
 }
