@@ -32,7 +32,13 @@ pub enum BuildError {
     reason = "ring has no post-quantum key exchange, but AWS-LC would be a second cryptography library"
 )]
 pub fn crypto_provider() -> CryptoProvider {
-    ring::default_provider()
+    use ring::kx_group::{SECP256R1, SECP384R1, X25519};
+    CryptoProvider {
+        // A client computes a key for the first group. By default that is P-384, which is slow, and
+        // costs another round trip because nodes reject it.
+        kx_groups: vec![X25519, SECP256R1, SECP384R1],
+        ..ring::default_provider()
+    }
 }
 
 /// Starts to build an HTTP/1.1 client that trusts `roots`, follows no redirects and never retries.

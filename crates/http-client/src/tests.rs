@@ -387,3 +387,9 @@ async fn request_is_not_sent_again_when_a_reused_connection_closes() {
     assert_eq!(send().await.unwrap().status(), 204);
     assert!(send().await.is_err());
 }
+
+#[test]
+fn clients_offer_x25519_first() {
+    let first = crate::crypto_provider().kx_groups[0].name();
+    assert_eq!(first, rustls::NamedGroup::X25519);
+}
