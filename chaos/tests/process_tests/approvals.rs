@@ -15,9 +15,10 @@
 
 use std::time::Duration;
 
-use chaos::cluster::Cluster;
+use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{put_guard, register};
 use haltgate_client::{Call, Client, RunError, ToolOutput, nonce, request_id};
+use haltgate_protocol::proto::haltgate::admin::v1 as admin;
 use haltgate_protocol::proto::shackle::v1 as sp;
 use haltgate_protocol::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use serde_json::json;
@@ -122,6 +123,47 @@ fn approval_allows_one_of_three_concurrent_calls() {
             let listed = cluster.cli_json_on(2, "approver", &["approvals", "list"]);
             assert_eq!(listed.as_array().map(Vec::len), Some(0), "{listed}");
         }
+    });
+}
+
+/// No node has this call's parameters, and a frozen node delays the search for them by two seconds.
+/// The request is approved during that search.
+#[test]
+fn approval_that_is_decided_meanwhile_needs_no_parameters() {
+    let (cluster, runtime) = cluster_with_guard(always_require_approval());
+    let leader = cluster.wait_for_leader();
+    runtime.block_on(async {
+        let session = register(&cluster, leader, "agent", "bot-1", None).await;
+        let digest_only = sp::PreExecRequest {
+            tool_params_hash: vec![7; 32],
+            ..call(&session, 1, nonce(), "")
+        };
+        let approval_id = pre_exec(&agent_client(&cluster, leader), &digest_only)
+            .await
+            .approval_id;
+        let (approver, timeout) = (cluster.pool_on(leader, "approver"), Duration::from_secs(10));
+        let get = admin::ApprovalsGetRequest {
+            approval_id: approval_id.clone(),
+            ..admin::ApprovalsGetRequest::default()
+        };
+        let shown = approver.call(&get, timeout).await.unwrap().approval.unwrap();
+        let approve = async |without_params| {
+            let request = admin::ApprovalsDecideRequest {
+                request_id: request_id(),
+                approval_id: approval_id.clone(),
+                decision: admin::ApprovalDecision::Approve.into(),
+                info_digest: shown.info_digest.clone(),
+                without_params,
+                ..admin::ApprovalsDecideRequest::default()
+            };
+            approver.call(&request, timeout).await.unwrap().status()
+        };
+        signal(cluster.pid((leader + 1) % 3), "STOP");
+        let statuses = tokio::join!(approve(false), async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            approve(true).await
+        });
+        assert_eq!(statuses.0, statuses.1);
     });
 }
 

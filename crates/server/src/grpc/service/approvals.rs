@@ -181,10 +181,8 @@ async fn restore_secrets(
         return Ok(());
     };
     let id = approval::approval_id(&message.approval_id)?;
-    let found = state.cluster.read(ctx, |view| view.approval(&id)).await?;
-    // The state machine reports approvals that are missing or inaccessible.
-    if let Some(row) = found.filter(|row| ctx.principal().may_access(&row.organization)) {
-        let original = approval::approval(&id, &row, load_params(&state.node, &id, &row).await);
+    if let Some((row, params)) = read_with_params(state, ctx, &id).await? {
+        let original = approval::approval(&id, &row, params);
         let edited = approval::restore_secrets(&original, &successor.params_json)?;
         (successor.params_json, successor.secret_params) = (edited.json, edited.secrets);
     }
@@ -201,20 +199,23 @@ async fn prepare_params(
     message: &proto::ApprovalsDecideRequest,
 ) -> Result<(), RpcError> {
     let id = &decide.approval;
-    let found = state.cluster.read(ctx, |view| view.approval(id)).await?;
-    // The state machine reports approvals that are missing, inaccessible or already decided.
-    let Some(row) = found.filter(|row| row.status.is_open() && ctx.principal().may_access(&row.organization))
-    else {
-        return Ok(());
-    };
     match &decide.decision {
-        ApprovalDecision::Approve
-            if !message.without_params && load_params(&state.node, id, &row).await.call.json.is_empty() =>
-        {
+        ApprovalDecision::Approve if !message.without_params => {
+            if !read_with_params(state, ctx, id)
+                .await?
+                .as_ref()
+                .is_some_and(lacks_params)
+            {
+                return Ok(());
+            }
             let reason = "no reachable node has the arguments of this call; have the agent retry the call, or approve it with --without-params";
             Err(RpcError::new(Code::FailedPrecondition, reason))
         }
         ApprovalDecision::Modify(successor) => {
+            let found = read_accessible(state, ctx, id).await?;
+            let Some(row) = found.filter(|row| row.status.is_open()) else {
+                return Ok(());
+            };
             let edited = message.successor.clone().unwrap_or_default();
             let params = MarkedParams {
                 json: edited.params_json,
@@ -239,6 +240,41 @@ async fn prepare_params(
         | ApprovalDecision::Remember(_)
         | ApprovalDecision::Revoke => Ok(()),
     }
+}
+
+/// Reads an approval request like [`read_accessible`], together with its parameters.
+async fn read_with_params(
+    state: &ServerState,
+    ctx: &RequestContext,
+    id: &ApprovalId,
+) -> Result<Option<(Approval, ApprovalParams)>, RpcError> {
+    let read = async || {
+        let Some(row) = read_accessible(state, ctx, id).await? else {
+            return Ok(None);
+        };
+        let params = load_params(&state.node, id, &row).await;
+        Ok(Some((row, params)))
+    };
+    match read().await? {
+        // Another approver may have just decided the request, which deletes its parameters.
+        Some(found) if lacks_params(&found) => read().await,
+        found => Ok(found),
+    }
+}
+
+fn lacks_params((row, params): &(Approval, ApprovalParams)) -> bool {
+    row.status.is_open() && params.call.json.is_empty()
+}
+
+/// Reads an approval request. Returns `None` if it is missing or the caller may not access it. The
+/// state machine then rejects the decision.
+async fn read_accessible(
+    state: &ServerState,
+    ctx: &RequestContext,
+    id: &ApprovalId,
+) -> Result<Option<Approval>, RpcError> {
+    let found = state.cluster.read(ctx, |view| view.approval(id)).await?;
+    Ok(found.filter(|row| ctx.principal().may_access(&row.organization)))
 }
 
 /// Fetches the parameters to display for an approval request from any node that has them, and
