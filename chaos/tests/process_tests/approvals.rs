@@ -129,7 +129,7 @@ fn approval_allows_one_of_three_concurrent_calls() {
 /// No node has this call's parameters, and a frozen node delays the search for them by two seconds.
 /// The request is approved during that search.
 #[test]
-fn approval_that_is_decided_meanwhile_needs_no_parameters() {
+fn approve_succeeds_if_request_is_approved_during_parameter_lookup() {
     let (cluster, runtime) = cluster_with_guard(always_require_approval());
     let leader = cluster.wait_for_leader();
     runtime.block_on(async {
@@ -163,7 +163,7 @@ fn approval_that_is_decided_meanwhile_needs_no_parameters() {
             tokio::time::sleep(Duration::from_millis(200)).await;
             approve(true).await
         });
-        assert_eq!(statuses.0, statuses.1);
+        assert_eq!(<[_; 2]>::from(statuses), [sp::ApprovalStatus::Approved; 2]);
     });
 }
 

@@ -34,8 +34,8 @@ pub enum BuildError {
 pub fn crypto_provider() -> CryptoProvider {
     use ring::kx_group::{SECP256R1, SECP384R1, X25519};
     CryptoProvider {
-        // A client computes a key for the first group. By default that is P-384, which is slow, and
-        // costs another round trip because nodes reject it.
+        // A client sends a key share only for the first group. rustls lists P-384 first, which is
+        // slow, and costs another round trip because nodes reject it.
         kx_groups: vec![X25519, SECP256R1, SECP384R1],
         ..ring::default_provider()
     }

@@ -122,7 +122,7 @@ pub async fn abandoned_handshakes(cluster: Arc<Cluster>, _node: usize) {
     abandon_handshakes(&cluster.endpoint(0)).await;
 }
 
-/// Does the same on the HTTPS port, whose handshakes run on the threads of the agents' requests.
+/// Attacks the HTTPS port like [`abandoned_handshakes`]. Its handshakes share threads with agents.
 pub async fn abandoned_https_handshakes(cluster: Arc<Cluster>, _node: usize) {
     abandon_handshakes(&cluster.https(0)).await;
 }

@@ -214,6 +214,7 @@ impl Flooder {
 /// Writes the certificate chain that `Flood::Chains` describes, and the key of its leaf.
 fn write_forged_chain(files: &Credentials, cyclic: usize, unrelated: usize) {
     let issue = |name: &str, is_ca| {
+        // An attacker would choose P-384, which is slow to verify.
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).expect("the key should be generated");
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);

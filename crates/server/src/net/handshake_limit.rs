@@ -27,8 +27,9 @@ const HANDSHAKES_MAX: usize = 512;
 /// The maximum number of further handshakes on borrowed file descriptors. With a longer queue,
 /// clients would time out before their turn.
 const BORROWED_MAX: usize = 4_096;
-/// The maximum number of handshakes on one port that sign or wait for a thread to do so. Raft and
-/// open connections use the same threads, so their tasks wait for at most this many signatures.
+/// The maximum number of handshakes on one port that are signing their first response, or are in
+/// Tokio's run queue to do so. Raft and open connections wait in the same queue. The later steps of
+/// a handshake are not limited.
 const SIGNING_MAX: usize = 16;
 /// The time that a client has to send its ClientHello before it can be evicted. Real clients send
 /// it immediately after connecting.
@@ -73,13 +74,13 @@ pub struct HandshakePermit {
 }
 
 impl HandshakePermit {
-    /// Waits for this handshake's turn to sign. Drop the result after signing.
-    pub async fn turn_to_sign(&self) -> Option<SemaphorePermit<'_>> {
-        let turn = self.signing.acquire().await.ok();
-        // Without this, each ready handshake would return its permit before the next one ran, and
-        // none would ever wait.
+    /// Waits until this handshake may sign. Drop the permit after signing.
+    pub async fn acquire_signing_permit(&self) -> Option<SemaphorePermit<'_>> {
+        let permit = self.signing.acquire().await.ok();
+        // Yield while holding the permit. Signing never awaits, so otherwise each thread would hold
+        // at most one permit, and the limit would have no effect.
         tokio::task::yield_now().await;
-        turn
+        permit
     }
 
     /// Records that this node has processed the ClientHello, and now waits for the client.
@@ -273,19 +274,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_task_waits_for_few_signatures() {
+    async fn flood_delays_other_tasks_by_a_limited_number_of_signatures() {
         let mut handshakes = Handshakes::new(4_096, &Pools::default());
         let (sender, mut signatures) = mpsc::unbounded_channel();
         for _ in 0..200 {
             let sender = sender.clone();
             let sign = |permit: super::HandshakePermit| async move {
-                let _turn = permit.turn_to_sign().await;
+                let _signing = permit.acquire_signing_permit().await;
                 sender.send(()).unwrap();
             };
             handshakes.start([192, 0, 2, 1].into(), sign).await;
         }
         let mut total = 0;
-        // This task goes to the end of the run queue again and again.
+        // This task requeues itself after each poll.
         let other_task = poll_fn(move |context| {
             let signed = std::iter::from_fn(|| signatures.try_recv().ok()).count();
             assert!(signed <= SIGNING_MAX, "{signed}");

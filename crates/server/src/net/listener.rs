@@ -313,7 +313,7 @@ async fn handshake(
         .client_hello()
         .alpn()
         .is_some_and(|mut offered| offered.any(|name| name == progress::ALPN_PROTOCOL));
-    let turn = handshake_permit.turn_to_sign().await;
+    let signing_permit = handshake_permit.acquire_signing_permit().await;
     // Read the generation before the configuration. If the certificate files are reloaded in
     // between, the recorded generation is outdated, and the chain is verified again.
     let generation = tls.generation();
@@ -321,7 +321,8 @@ async fn handshake(
         return Err(io::ErrorKind::TimedOut.into());
     }
     let finish = Box::pin(hello.into_stream(tls.server(port)));
-    drop(turn);
+    // `into_stream` has already signed the response.
+    drop(signing_permit);
     handshake_permit.record_response();
     let stream = finish.await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();

@@ -201,18 +201,15 @@ async fn prepare_params(
     let id = &decide.approval;
     match &decide.decision {
         ApprovalDecision::Approve if !message.without_params => {
-            if !read_with_params(state, ctx, id)
-                .await?
-                .as_ref()
-                .is_some_and(lacks_params)
-            {
-                return Ok(());
+            let found = read_with_params(state, ctx, id).await?;
+            if found.is_some_and(|(row, params)| lacks_params(&row, &params)) {
+                let reason = "no reachable node has the arguments of this call; have the agent retry the call, or approve it with --without-params";
+                return Err(RpcError::new(Code::FailedPrecondition, reason));
             }
-            let reason = "no reachable node has the arguments of this call; have the agent retry the call, or approve it with --without-params";
-            Err(RpcError::new(Code::FailedPrecondition, reason))
+            Ok(())
         }
         ApprovalDecision::Modify(successor) => {
-            let found = read_accessible(state, ctx, id).await?;
+            let found = read_if_accessible(state, ctx, id).await?;
             let Some(row) = found.filter(|row| row.status.is_open()) else {
                 return Ok(());
             };
@@ -242,33 +239,34 @@ async fn prepare_params(
     }
 }
 
-/// Reads an approval request like [`read_accessible`], together with its parameters.
+/// Reads an approval request like [`read_if_accessible`], together with its parameters.
 async fn read_with_params(
     state: &ServerState,
     ctx: &RequestContext,
     id: &ApprovalId,
 ) -> Result<Option<(Approval, ApprovalParams)>, RpcError> {
-    let read = async || {
-        let Some(row) = read_accessible(state, ctx, id).await? else {
-            return Ok(None);
-        };
-        let params = load_params(&state.node, id, &row).await;
-        Ok(Some((row, params)))
+    let Some(row) = read_if_accessible(state, ctx, id).await? else {
+        return Ok(None);
     };
-    match read().await? {
-        // Another approver may have just decided the request, which deletes its parameters.
-        Some(found) if lacks_params(&found) => read().await,
-        found => Ok(found),
+    let params = load_params(&state.node, id, &row).await;
+    // Another approver may have just decided the request, which deletes its parameters.
+    if lacks_params(&row, &params)
+        && let Some(latest) = read_if_accessible(state, ctx, id).await?
+        && !latest.status.is_open()
+    {
+        let params = load_params(&state.node, id, &latest).await;
+        return Ok(Some((latest, params)));
     }
+    Ok(Some((row, params)))
 }
 
-fn lacks_params((row, params): &(Approval, ApprovalParams)) -> bool {
+fn lacks_params(row: &Approval, params: &ApprovalParams) -> bool {
     row.status.is_open() && params.call.json.is_empty()
 }
 
-/// Reads an approval request. Returns `None` if it is missing or the caller may not access it. The
-/// state machine then rejects the decision.
-async fn read_accessible(
+/// Reads an approval request. Returns `None` if it is missing or the caller may not access it. In
+/// both cases, the state machine rejects the decision.
+async fn read_if_accessible(
     state: &ServerState,
     ctx: &RequestContext,
     id: &ApprovalId,
