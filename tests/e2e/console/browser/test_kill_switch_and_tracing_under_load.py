@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import os
 import re
 import signal
 import ssl
@@ -11,11 +9,10 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from http.client import HTTPSConnection
-from itertools import count
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import grpc
 import pytest
@@ -26,6 +23,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2_grpc import (
 )
 from opentelemetry.sdk.trace import TracerProvider
 from playwright.sync_api import expect
+from support.background_load import RATE, background_load
 from support.cluster import NO_LOOP_DETECTION
 from support.polling import until
 
@@ -34,59 +32,6 @@ from e2e.console.browser.test_approvals import press
 from haltgate import Haltgate
 
 pytestmark = pytest.mark.suite("console")
-
-AGENTS = 16
-# The total number of calls per second. On a slow machine, the agents fall behind.
-RATE = 100
-
-
-class Call(NamedTuple):
-    started: float
-    latency: float
-    verdict: str | None
-
-
-@contextmanager
-def background_load(cluster: Cluster, **headers: str) -> Iterator[list[Call]]:
-    """Generates load on the first node, and yields the list of completed calls."""
-    calls: list[Call] = []
-    stop = threading.Event()
-
-    def agent(index: int) -> None:
-        """Makes calls on a fixed schedule, and starts a new session after every 200 calls."""
-        connection = HTTPSConnection(
-            cluster.https[0], context=ssl.create_default_context(cafile=cluster.ca)
-        )
-        run, start_at = os.urandom(8).hex(), time.monotonic() + index / RATE
-        for number in count():
-            if stop.wait(start_at + number * AGENTS / RATE - time.monotonic()):
-                return
-            body = json.dumps(
-                {
-                    "session_key": f"{run}-{number // 200}",
-                    "tool": "look",
-                    "params": {"page": number},
-                }
-            )
-            started = time.monotonic()
-            connection.request(
-                "POST",
-                "/v1/calls",
-                body,
-                {"x-api-key": cluster.api_key, "idempotency-key": f"{run}-{number}", **headers},
-            )
-            verdict = json.load(connection.getresponse()).get("verdict")
-            calls.append(Call(started, time.monotonic() - started, verdict))
-
-    cluster.put_guard(NO_LOOP_DETECTION)
-    cluster.cli("budget", "set", "total", "--org=acme", "unlimited")
-    agents = [cluster.agents.submit(agent, index) for index in range(AGENTS)]
-    try:
-        yield calls
-    finally:
-        stop.set()
-        for future in agents:
-            future.result(30)
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
