@@ -136,8 +136,8 @@ export function abortedError(cause: string): Denied {
 export function notMetered(what: string): Denied {
   return new Denied(
     `Haltgate cannot meter ${what}, so it was not sent; to count it yourself, get a call from ` +
-      "session.modelCall and make the request inside call.send, or exempt its URL with the " +
-      "option providers of init (not_metered)",
+      "session.modelCall and make the request inside call.send, or pass " +
+      "providers: { FULL_URL: null } to init (not_metered)",
     { reason: "not_metered" },
   );
 }

@@ -12,6 +12,7 @@ import { afterEach, test, type TestContext } from "node:test";
 import { gzipSync } from "node:zlib";
 
 import { createGateway, generateText } from "ai";
+import OpenAI from "openai";
 import { fetch as undiciFetch } from "undici";
 
 import * as haltgate from "../src/index.js";
@@ -205,6 +206,43 @@ test("an unknown path on a shared host passes with one warning, unless it is cou
   assert.equal(seen.bodies.length, 5);
   const hosts = seen.warnings.match(/[\w.-]+(?=:\d+ was NOT metered)/g);
   assert.deepEqual(hosts, ["ai-gateway.vercel.sh", "x.cloud.databricks.com"]);
+});
+
+for (const [path, warns] of Object.entries({
+  "/v1/batches": true,
+  "/v1/messages/batches?beta=true": true,
+  "/v1/batch/jobs": true,
+  "/openai/fine_tuning/jobs": true,
+  "/v1/threads/thread_1/runs": true,
+  "/v2/rerank": true,
+  "/v1beta/models/gemini-2.5-flash:batchGenerateContent": true,
+  "/v1/batches/batch_1/cancel": false,
+  "/v1/orders/batches": false,
+  "/threads/1/runs": false,
+})) {
+  test(`${path} on an unknown server passes ${warns ? "with" : "without"} a warning`, async (t) => {
+    const { origin, seen } = await start(t);
+    // `start` assigns /v1 to OpenAI, so the path needs another prefix.
+    await postWithFetch(`${origin}/gateway${path}`, {}, {});
+    assert.equal(seen.bodies.length, 1);
+    assert.equal(/NOT metered/.test(seen.warnings), warns);
+  });
+}
+
+test("the OpenAI client can stop a job but not start one", async (t) => {
+  const { origin, seen } = await start(t);
+  const { lookup } = dns;
+  t.mock.method(dns, "lookup", (_: string, ...rest: [any]) => lookup("127.0.0.1", ...rest));
+  for (const host of ["llm.example.com", "ai-gateway.vercel.sh"]) {
+    const baseURL = `${origin.replace("127.0.0.1", host)}/v1`;
+    const { jobs } = new OpenAI({ apiKey: "key", baseURL }).fineTuning;
+    const created = jobs.create({ model: "gpt-4o", training_file: "file-1" });
+    await assert.rejects(created, { reason: "not_metered" });
+    // The server of this test expects a body.
+    await jobs.pause("job-1", { body: {} });
+    await jobs.cancel("job-1", { body: {} });
+  }
+  assert.equal(seen.bodies.length, 4);
 });
 
 test("a request of the package undici causes a warning", async (t) => {

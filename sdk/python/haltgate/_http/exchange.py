@@ -223,7 +223,7 @@ def _denial(status: int, headers: Mapping[str, str], message: str) -> Denied:
         return model_denial_error(parse_verdict(body, body["request_id"]))
     reason = headers["x-haltgate-error"]
     if reason in ("not_metered", "unsupported_path", "invalid_request"):
-        advice = "To exempt the URL, pass providers={URL: None} to haltgate.init"
+        advice = "To exempt the URL, pass providers={FULL_URL: None} to haltgate.init"
         return Denied(f"{message} {advice} (not_metered)", reason="not_metered")
     if not 400 <= status <= 428:
         return unavailable(reason, message)

@@ -26,6 +26,12 @@ wrapping: ContextVar[tuple[Any, str | None, str | None] | None] = ContextVar(
 seen_urls: ContextVar[list[str]] = ContextVar("haltgate_seen_urls")
 """Collects the arguments of `find`, to show whether a transport has used a supported library."""
 _MODEL_FIELD = re.compile(rb'"model"(?:\s*:\s*"|\r\n\r\n)([^"\r]+)')
+# Paths of model APIs that cannot be metered. An unrelated service can use the same paths, so on an
+# unknown server they cause only a warning.
+_UNSUPPORTED_MODEL_PATH = re.compile(
+    r"(/(v1|openai)/((messages/)?batches|batch/jobs|threads/([^/]+/)?runs)"
+    r"|/(fine_tuning/jobs|fine-tunes|tunedModels|rerank)|:batchGenerateContent)$"
+)
 
 
 @dataclass
@@ -67,8 +73,8 @@ def find(method: str, url: str, is_upgrade: bool = False) -> Target | None:
     if (named_providers is None and not (step or wrapped)) or (is_free and not configured_url()):
         return None
     session, subagent, id = wrapped or (None, None, None)
-    named = named_providers or {}
-    prefix = max((each for each in named if f"{url}/".startswith(f"{each}/")), key=len, default="")
+    named, address = named_providers or {}, f"{url.partition('?')[0]}/"
+    prefix = max((each for each in named if address.startswith(f"{each}/")), key=len, default="")
     if prefix and not (id := id or named[prefix]):
         return None
     # Inside an adapter or `model_call`, a request to an unknown API is charged its reported usage.
@@ -128,15 +134,16 @@ def _find_route(
         is_guess = not (is_known or has_only_models)
         is_likely = not is_guess or re.search(r"/v\d|/chat/|/model/|/deployments/", path)
         return route if is_likely else None, is_guess
-    if ignores_unknown or (path.endswith("/token") and not is_own_host):
+    stops_work = path.endswith(("/cancel", ":cancel", "/pause"))
+    if ignores_unknown or stops_work or (path.endswith("/token") and not is_own_host):
         return None, False
     if is_own_host or has_only_models:
         return Route(), False
-    if provider and method == "POST":
+    if method == "POST" and (provider or _UNSUPPORTED_MODEL_PATH.search(path)):
         warn_once(
-            f"a request to {host} was NOT metered, because Haltgate does not know its API; if it "
-            "calls a model, use an adapter or session.model_call; otherwise, pass "
-            "providers={URL: None} to haltgate.init"
+            f"a request to {origin(parts.scheme == 'https', host, parts.port)} was NOT metered, "
+            "because Haltgate does not know its API; if it calls a model, use an adapter or "
+            "session.model_call; otherwise, pass providers={FULL_URL: None} to haltgate.init"
         )
     return None, False
 

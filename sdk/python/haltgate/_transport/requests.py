@@ -100,6 +100,6 @@ def not_metered(what: str) -> Denied:
     return Denied(
         f"Haltgate cannot meter {what}, so it was not sent; to count its cost yourself, send it "
         "inside session.model_call, with a client that is not wrapped; to exempt its URL, pass "
-        "providers={URL: None} to haltgate.init (not_metered)",
+        "providers={FULL_URL: None} to haltgate.init (not_metered)",
         reason="not_metered",
     )

@@ -6,10 +6,12 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import groq
 import httpx
+import openai
 import pytest
 from support.model_server import ModelServer
 from test_wrapped_clients import FORMS, PLAIN, TEXT, both_modes, new_client, run
@@ -64,6 +66,44 @@ def test_unknown_path_on_a_shared_host_warns_once(caplog: pytest.LogCaptureFixtu
         assert all(http.post(url).is_success for url in 2 * urls)
     assert [caplog.text.count(f"{host} was NOT metered") for host in hosts] == [1, 1]
     assert haltgate.current_session().state().calls == 1
+
+
+@pytest.mark.usefixtures("server")
+def test_unknown_server_causes_a_warning_only_for_model_paths(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    haltgate.init(providers={"https://exempt.example.com/v1/batches": None})
+    warns = {
+        "/v1/batches": True,
+        "/claude/v1/messages/batches?beta=true": True,
+        "/v1/batch/jobs": True,
+        "/openai/fine_tuning/jobs": True,
+        "/v1/threads/thread_1/runs": True,
+        "/v2/rerank": True,
+        "/v1beta/models/gemini-2.5-flash:batchGenerateContent": True,
+        "/v1/batches/batch_1/cancel": False,
+        "/v1/orders/batches": False,
+        "/threads/1/runs": False,
+    }
+    with httpx.Client(transport=httpx.MockTransport(lambda _: httpx.Response(200))) as http:
+        http.post("https://exempt.example.com/v1/batches?beta=true")
+        assert "NOT metered" not in caplog.text
+        # The warning is logged once per server, so each path has its own port.
+        for port, path in enumerate(warns, 8000):
+            assert http.post(f"https://llm.example.com:{port}{path}").is_success
+            assert (f":{port} was NOT metered" in caplog.text) == warns[path], path
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_openai_client_can_stop_a_job_but_not_start_one(server: ModelServer) -> None:
+    haltgate.init()
+    jobs = openai.OpenAI(api_key="k", base_url=f"{server.url}/v1").fine_tuning.jobs
+    with pytest.raises(haltgate.Denied, match="not_metered"):
+        jobs.create(model="gpt-4o", training_file="file-1")
+    for stop in jobs.pause, jobs.cancel:
+        with suppress(openai.NotFoundError):
+            stop("job-1")
+    assert len(server.other_requests) == 2
 
 
 def test_packages_that_are_imported_later_are_metered(server: ModelServer) -> None:

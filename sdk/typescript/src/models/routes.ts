@@ -16,8 +16,8 @@ export type NamedProviders = Readonly<Record<string, string | null>>;
 export const READS = ["GET", "HEAD", "DELETE", "OPTIONS"];
 // Any service can have a path such as Perplexity's `/agent`.
 const ASSUMED_SETS = Object.keys(PATH_SETS).filter((name) => name !== "perplexity");
-// These requests cancel work or obtain credentials.
-const FREE_PATH = /([/:]cancel|\/oauth\/token)$/;
+// These requests stop work or obtain credentials.
+const FREE_PATH = /([/:]cancel|\/pause|\/oauth\/token)$/;
 
 const patterns = new Map<string, RegExp>();
 

@@ -12,6 +12,12 @@ const SDK_USER_AGENT = /(OpenAI|Anthropic)\w*\/JS |google-genai-sdk\/|api\/bedro
 // On an unknown host, only a model API has the first paths, and many other APIs have the second.
 const DISTINCTIVE_PATH = /\/openai\/deployments\/|:\w+Contents?$|\/converse(-stream)?$/;
 const COMMON_PATH = /(?<!\/v1|\/chat)\/completions$|(?<!\/v1)\/messages$/;
+// Paths of model APIs that cannot be metered. An unrelated service can use the same paths, so on an
+// unknown server they cause only a warning.
+const UNSUPPORTED_MODEL_PATHS = [
+  /\/(v1|openai)\/((messages\/)?batches|batch\/jobs|threads\/([^/]+\/)?runs)$/,
+  /(\/(fine_tuning\/jobs|fine-tunes|tunedModels|rerank)|:batchGenerateContent)$/,
+];
 
 /** Who pays for a request. A wrapped client has its own. */
 export interface Payer {
@@ -62,17 +68,18 @@ export function findTarget(
   const hasOnlyModels = isKnown || wrapped || SDK_USER_AGENT.test(text);
   if (kind === "outside" || (kind === "free" && !(sendsFree && (isKnown || wrapped))))
     return undefined;
-  if (kind === "unsupported" && !wrapped) {
-    // An adapter counts the requests whose API Haltgate does not know.
-    if (step) return undefined;
-    if (own && !isKnown && method === "POST") {
+  // An adapter counts the requests whose API Haltgate does not know.
+  if (kind === "unsupported" && step && !wrapped) return undefined;
+  if (kind === "unsupported" && !hasOnlyModels) {
+    const mayCallModel = own || UNSUPPORTED_MODEL_PATHS.some((path) => path.test(url.pathname));
+    if (mayCallModel && method === "POST") {
       runtime?.warnOnce(
         `a request to ${url.origin} was NOT metered, so the budget and the kill switch do not ` +
           "apply to it. Haltgate does not know its API. If it calls a model, use an adapter or " +
-          "session.modelCall. Otherwise, exempt its URL with the option providers of init.",
+          "session.modelCall. Otherwise, pass providers: { FULL_URL: null } to init.",
       );
     }
-    if (own ? !isKnown : !hasOnlyModels) return undefined;
+    return undefined;
   }
   const isListed = own && routeOnOwnHost(own, method, url.pathname) === "metered";
   if (!hasOnlyModels && !isListed && COMMON_PATH.test(url.pathname)) return undefined;
