@@ -537,15 +537,16 @@ pub fn register_response(
 fn given_digest(json: &[u8]) -> Result<Option<Digest>, ValidationError> {
     // Unlike `params_json`, this field does not count toward any limit on work.
     const GIVEN_PARAMS_BYTES_MAX: usize = 16 << 10;
-    if json.len() > GIVEN_PARAMS_BYTES_MAX {
+    if json.is_empty() {
+        return Ok(None);
+    }
+    if json.len() > GIVEN_PARAMS_BYTES_MAX || !json.trim_ascii_start().starts_with(b"{") {
         return reject(
             "given_params_json",
-            format!("must have at most {GIVEN_PARAMS_BYTES_MAX} bytes"),
+            format!("must be a JSON object of at most {GIVEN_PARAMS_BYTES_MAX} bytes"),
         );
     }
-    Ok((!json.is_empty())
-        .then(|| haltgate_decision::params::inspect(json).digest)
-        .flatten())
+    Ok(haltgate_decision::params::inspect(json).digest)
 }
 
 /// Builds the response to a PreExec request.

@@ -88,7 +88,7 @@ type Change<T> = fn(&mut T);
 
 #[test]
 fn malformed_pre_exec_reports_invalid_field() {
-    let rows: [(&str, Change<proto::PreExecRequest>); 28] = [
+    let rows: [(&str, Change<proto::PreExecRequest>); _] = [
         ("session_id", |call| call.session_id = String::new()),
         ("session_id", |call| call.session_id = "s".repeat(65)),
         ("session_id", |call| call.session_id = "ses/1".to_owned()),
@@ -104,6 +104,9 @@ fn malformed_pre_exec_reports_invalid_field() {
         ("tool_params_hash", |call| call.tool_params_hash = vec![1; 64]),
         ("tool_params_hash", |call| call.params_json.clear()),
         ("params_json", |call| call.params_json = vec![b' '; (1 << 20) + 1]),
+        ("given_params_json", |call| {
+            call.given_params_json = b"[]".to_vec()
+        }),
         ("secret_params", |call| {
             call.secret_params = vec!["/missing".to_owned()]
         }),
