@@ -170,7 +170,7 @@ pub fn balances<R: Rows>(
         |key, _| {
             // The shared balance also exists only to count the others.
             let is_used =
-                |view: &BalanceView| !view.value().is_empty() || view.row.spent > 0 || view.row.held > 0;
+                |view: &BalanceView| !view.value().is_empty() || view.row.spent != 0 || view.row.held > 0;
             Ok(Some(BalanceView::of_budget(rows, budget.clone(), key, now)?).filter(is_used))
         },
     )
